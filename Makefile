@@ -8,7 +8,8 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 WITH_PATH := PATH="$(CURDIR)/$(BIN):$$PATH"
 PROTO := $(WITH_PATH) $(BIN)/python proto/generate.py
 PYX := $(wildcard src/liftbridge/*.pyx src/liftbridge/*/*.pyx)
-SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h') setup.py pyproject.toml
+PER_MESSAGE := src/liftbridge/client/_publish/per_message
+SOURCES := $(PYX) $(PER_MESSAGE).py $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h') setup.py pyproject.toml
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
@@ -208,4 +209,4 @@ test-deploy: deploy-tools
 
 clean:
 	rm -rf $(VENV) build dist src/liftbridge.egg-info
-	rm -f $(PYX:.pyx=.c) src/liftbridge/*.so src/liftbridge/*/*.so
+	rm -f $(PYX:.pyx=.c) src/liftbridge/*.so src/liftbridge/*/*.so $(PER_MESSAGE).c $(PER_MESSAGE).*.so

@@ -64,7 +64,10 @@ nav:
       - operations/failures.md
       - operations/proxies.md
       - operations/streams.md
+      - operations/declared-state.md
       - operations/security.md
+      - operations/roles.md
+      - operations/tokens.md
       - operations/security-changes.md
       - operations/monitoring.md
       - operations/console.md
@@ -97,6 +100,7 @@ nav:
       - reference/clusters.md
       - reference/stored-data.md
       - reference/security.md
+      - reference/policy-files.md
       - reference/group-protocol.md
       - reference/queue-protocol.md
       - reference/backup-format.md

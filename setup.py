@@ -22,6 +22,9 @@ if "fuzzer" in SANITIZERS:
     FLAGS.append("-fno-sanitize=function")  # the preloaded library lacks this handler of newer clangs
 
 NAMES = ["_log", "native._wire", "native._replication", "native._table", "bench._load"]
+# Modules that also run uncompiled, in liftbridge-client. A file *.pxd beside each has its C types.
+PYTHON_NAMES = ["client._publish.per_message"]
+NAMES += PYTHON_NAMES
 # For tests that need a build of their own: "all" or one extension, without optimization.
 if only := os.environ.get("LIFTBRIDGE_QUICK_BUILD"):
     FLAGS[0] = "-O0"
@@ -34,9 +37,9 @@ SHARED = sorted(path for kind in ("*.pxd", "*.pxi", "*.h") for path in Path("src
 EXTENSIONS = [
     Extension(
         f"liftbridge.{name}",
-        [f"src/liftbridge/{name.replace('.', '/')}.pyx"],
+        [f"src/liftbridge/{name.replace('.', '/')}.{'py' if name in PYTHON_NAMES else 'pyx'}"],
         include_dirs=["src/liftbridge"],
-        extra_compile_args=LIGHT_FLAGS if name == "native._replication" else FLAGS,
+        extra_compile_args=LIGHT_FLAGS if name in ("native._replication", *PYTHON_NAMES) else FLAGS,
         # A fuzzing build gets its coverage hooks and sanitizers from a preloaded library instead.
         extra_link_args=FLAGS if SANITIZERS and "fuzzer" not in SANITIZERS else [],
         depends=[str(path) for path in SHARED],

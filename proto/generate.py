@@ -3,7 +3,7 @@
 Messages come from protoc, servicers and stubs from purerpc's plugin. One thing is changed in what protoc
 writes: our messages live in a descriptor pool of their own. The package name `proto` is fixed by the
 clients' contract, so every Liftbridge client registers the same names; in the default pool a program could
-not load ours beside theirs.
+not load ours beside theirs. The drawback is that our messages cannot be used with protobuf's `Any`.
 
 The extensions encode some messages themselves, and get their field numbers in src/liftbridge/native/shared.
 

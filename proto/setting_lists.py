@@ -6,6 +6,7 @@ two comments in a file that is otherwise written by hand. generate.py runs this 
 
 from __future__ import annotations
 
+import html
 import pathlib
 import re
 
@@ -49,6 +50,41 @@ def config_field(setting: StreamSettingSpec) -> str:
     return f'{setting.config_field}: {kind} = _default("{setting.name}")'
 
 
+def typescript_field(setting: StreamSettingSpec) -> list[str]:
+    """Return a property of the TypeScript library's `StreamSettings`, below its comment."""
+    integer = "number" if setting.kind == "duration" or setting.maximum <= INT32_MAX else "number | bigint"
+    words = " | ".join(f'"{word}"' for word in setting.words)
+    kind = {"switch": "boolean", "word": words}.get(setting.kind, integer)
+    name = setting.request_field + ("Ms" if setting.kind == "duration" else "")
+    return [
+        f"/** {setting.label}{'; 0 means no limit' if setting.unlimited else ''}. */",
+        f"{name}?: {kind};",
+    ]
+
+
+def java_method(setting: StreamSettingSpec) -> list[str]:
+    """Return the method of the Java library's `StreamSettings`, and the enum of a word."""
+    name, upper = setting.request_field, setting.name.title().replace("_", "")
+    value, enum = "value", []
+    if setting.kind == "word":
+        kind, value = upper, "word(value)"
+        enum = [f"public enum {upper} {{ {', '.join(setting.words).upper()} }}"]
+    else:
+        wire = proto_type(setting)
+        kind = {"bool": "boolean", "int32": "int", "int64": "long"}[wire]
+        if setting.kind == "duration":
+            kind, value = "Duration", f'millis("{name}", value)'
+        value = f"Nullable{wire.capitalize()}.newBuilder().setValue({value})"
+    return [
+        f"/** {html.escape(setting.label)}{' (0 means no limit)' * setting.unlimited}. */",
+        f"public StreamSettings {name}({kind} value) {{",
+        f"  request.set{upper}({value});",
+        "  return this;",
+        "}",
+        *enum,
+    ]
+
+
 def lists() -> dict[str, dict[str, list[str]]]:
     """Return the lines of each list, by its file and by the name in its first comment."""
     settings = SETTINGS.values()
@@ -59,6 +95,12 @@ def lists() -> dict[str, dict[str, list[str]]]:
             "API fields": [optional_field(each, each.name, each.proto.cluster) for each in settings]
         },
         "proto/internal.proto": {"stored fields": [stored_field(each) for each in by_number]},
+        "sdk/typescript/src/stream-settings.ts": {
+            "settings": [line for each in settings for line in typescript_field(each)]
+        },
+        "sdk/java/src/main/java/liftbridge/StreamSettings.java": {
+            "methods": [line for each in settings for line in java_method(each)]
+        },
         "src/liftbridge/broker/config/keys.py": {
             "configuration fields": [config_field(each) for each in CONFIGURABLE]
         },

@@ -14,6 +14,7 @@ on:
       - src/**/*.pxd
       - src/**/*.pxi
       - src/**/*.pyx
+      - src/liftbridge/client/_publish/per_message.py
       - tests/system/wheel/**
   workflow_dispatch:
 

@@ -15,7 +15,6 @@ import (
 	"sync"
 
 	liftbridge "liftbridge.invalid/sdk"
-	"liftbridge.invalid/sdk/pb"
 )
 
 const partitions = 3
@@ -62,11 +61,11 @@ func main() {
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
-	client, err := liftbridge.NewClient(liftbridge.Config{Addresses: strings.Split(os.Args[1], ",")})
+	client, err := liftbridge.NewClient(liftbridge.Config{Addresses: os.Args[1:2]})
 	check(err)
 	defer client.Close()
 	stream := os.Args[2]
-	check(client.EnsureStream(ctx, &pb.CreateStreamRequest{Name: stream, Partitions: partitions}))
+	check(client.CreateStream(ctx, liftbridge.StreamConfig{Name: stream, Partitions: partitions, ExistOK: true}))
 	producer, err := client.NewProducer(liftbridge.ProducerConfig{Stream: stream})
 	check(err)
 	go publish(producer)

@@ -5,13 +5,13 @@
 //     (cd ../../sdk/typescript && npm ci && npm run build)
 //     npm ci && npm run build && node dist/orders.js ADDRESS STREAM
 import { createInterface } from "node:readline";
-import { api, type Batch, Client, hasReason, type Job, type StoredRecord } from "liftbridge-client";
+import { api, type Batch, Client, type Job, KeyConflictError, type StoredRecord } from "liftbridge-client";
 
 const [address, stream] = process.argv.slice(2);
 if (!stream) throw new Error("usage: node dist/orders.js ADDRESS STREAM");
 const history = `${stream}-history`;
 const client = new Client({ servers: address.split(",") });
-const { append, fetchCursor, fetchKey, setCursor } = api.APIService;
+const { fetchCursor, setCursor } = api.APIService;
 
 async function publish() {
   const producer = client.producer(stream);
@@ -45,17 +45,16 @@ async function read(partition: number) {
 
 /** Appends a numbered step to a customer's history, provided that nobody has appended since it was read. */
 async function record(verb: string, partition: number, order: StoredRecord | Job) {
-  const customer = { stream: history, key: order.key };
   // With its id, a step that is retried or delivered again is stored once.
-  const headers = { "Nats-Msg-Id": Buffer.from(`${verb} ${partition}/${order.offset}`) };
+  const headers = { "Nats-Msg-Id": `${verb} ${partition}/${order.offset}` };
   for (;;) {
-    const newest = (await client.call(fetchKey, { ...customer, newestOnly: true })).messages.at(0);
-    const value = Buffer.from(`${parseInt(`${newest?.value ?? 0}`) + 1} ${verb} ${order.value}`);
+    const newest = await client.latest(history, order.key);
+    const value = `${parseInt(`${newest?.value ?? 0}`) + 1} ${verb} ${order.value}`;
     try {
-      await client.call(append, { ...customer, after: newest?.offset ?? -1n, events: [{ value, headers }] });
+      await client.append(history, order.key, [value], { after: newest?.offset ?? null, headers });
       return console.log(`${verb} ${order.value}`);
     } catch (error) {
-      if (!hasReason(error, "KEY_CONFLICT")) throw error;
+      if (!(error instanceof KeyConflictError)) throw error;
     }
   }
 }
@@ -66,7 +65,7 @@ async function bill({ partition, records }: Batch) {
 
 const settings = { partitions: 3 };
 await client.ensureStream(stream, settings);
-await client.ensureStream(history, { ...settings, keyed: { value: true } });
+await client.ensureStream(history, { ...settings, keyed: true });
 await Promise.all([
   publish(),
   ...Array.from({ length: settings.partitions }, (_, partition) => read(partition)),

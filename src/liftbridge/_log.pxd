@@ -20,6 +20,7 @@ cdef class BatchBuilder:
     cpdef void reset(self) noexcept
     cdef void clear(self) noexcept nogil  # `reset` without the GIL
     cdef void _free(self) noexcept nogil
+    cdef void _count(self, uint32_t count, int64_t timestamp) noexcept nogil
     cdef int _grow(self, size_t needed) except -1 nogil
 
     # Add a record. `key_len` is -1 without a key. `value` is NULL for a tombstone, and not NULL for an empty value.
@@ -37,6 +38,15 @@ cdef class BatchBuilder:
         int64_t timestamp, int64_t expiry,
         uint64_t producer, uint64_t place,
     ) except -1 nogil
+    # Add `count` unstamped records (native/shared/unstamped.h). Raises the same errors.
+    cdef int add_unstamped(
+        self, const uint8_t* records, size_t length, uint32_t count, int64_t timestamp,
+    ) except -1 nogil
+
+
+cdef class RecordEncoder:
+    # Encode a `record_list` (batch.h) that has whole batches. `size` is that of its records as gRPC messages.
+    cdef bytes encode(self, const void* records, size_t size)
 
 
 cdef enum:
@@ -88,7 +98,6 @@ cdef class LogWriterBase:
 
 
 cdef enum:
-    ATTRIBUTE_IDS = 128  # BATCH_IDS
     NEW_ID = -1
     NO_ID = -2
     NUMBER_NEXT = -1  # as in native/log/producers.h
@@ -110,17 +119,13 @@ cdef class DeduplicationState:
     cdef bint precede(self, const uint8_t* data, size_t length, int64_t offset) noexcept nogil
     # Return the id of the message at `offset - 1`, truncated to ID_TEXT bytes.
     cdef const uint8_t* newest(self, int64_t offset, size_t* length) noexcept nogil
-    # Record the message id in these headers, which must belong to the newest message of the log.
-    cdef void add(
-        self, const uint8_t* headers, size_t length, const uint8_t* key, size_t key_length, int64_t offset,
-        int64_t timestamp,
-    ) noexcept nogil
+    # Record the producer numbers, and with `has_ids` the ids, of the last `count` records of the newest batch. They
+    # begin at byte `start`, and the batch at offset `base`.
+    cdef void learn(self, BatchBuilder batch, size_t start, uint32_t count, int64_t base, bint has_ids) noexcept nogil
     # Return the offset of the message with this producer number, or a NUMBER_ code (`producers.h`).
     cdef int64_t find_number(self, uint64_t producer, uint64_t number) noexcept nogil
-    # Return whether the producer table covers all messages stored since `time` (ns).
+    # Return whether the producer table covers all messages stored since `sent` (ns).
     cdef bint rules_out(self, uint64_t producer, int64_t sent) noexcept nogil
-    # Record the producer number of a message, which must be the newest one.
-    cdef void add_number(self, uint64_t producer, uint64_t place, int64_t offset, int64_t timestamp) noexcept nogil
     # Record that this producer number will never be stored.
     cdef void pass_number(self, uint64_t producer, uint64_t place, int64_t now) noexcept nogil
 

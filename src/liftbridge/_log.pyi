@@ -94,6 +94,8 @@ class BatchBuilder:
     def reset(self) -> None: ...
     def release(self) -> None: ...
 
+class RecordEncoder: ...
+
 class RecordFilter:
     previous: Final[int]
     def keep_placeholders(self) -> None: ...
@@ -232,7 +234,7 @@ class LogSegment:
         self,
         offset: int,
         limit: int,
-        framing: bytes | int,
+        framing: bytes | int | RecordEncoder,
         max_bytes: int = ...,
         nowait: bool = False,
         now: int = 0,
@@ -275,7 +277,7 @@ def read_frames_backwards(
     segment: LogSegment,
     offset: int,
     floor: int,
-    framing: bytes | int,
+    framing: bytes | int | RecordEncoder,
     max_bytes: int = ...,
     nowait: bool = False,
     now: int = 0,
@@ -472,7 +474,7 @@ class LogReaderBase:
         self,
         offset: int,
         limit: int,
-        framing: bytes | int,
+        framing: bytes | int | RecordEncoder,
         max_bytes: int = ...,
         nowait: bool = False,
         only: RecordFilter | None = None,
@@ -485,7 +487,7 @@ class LogReaderBase:
         self,
         offset: int,
         limit: int,
-        framing: bytes | int,
+        framing: bytes | int | RecordEncoder,
         max_bytes: int,
         nowait: bool,
         only: RecordFilter | None,

@@ -57,6 +57,7 @@ cdef enum:
     BUILDER_FIRST_CAPACITY = 1024  # bytes; small, because most partitions are idle
     BUILDER_KEPT_CAPACITY = 4096  # bytes
     INDEX_INTERVAL = 4096  # minimum number of bytes per entry of the sparse index
+    RECENT_ENTRIES = 4  # of the sparse index
     # A read returns whole batches, unless that would exceed the requested size by more than this factor.
     HARD_LIMIT_FACTOR = 4
     READ_BYTES = 262144  # the default size of a read
@@ -143,6 +144,7 @@ cdef class BatchBuilder:
         record.key = key
         record.has_key = key_len >= 0
         record.key_len = key_len if key_len >= 0 else 0
+        record.is_for_nats = False
         record.has_link = self.linked and key_len > 0
         record.value = value
         record.has_value = value != NULL
@@ -166,21 +168,39 @@ cdef class BatchBuilder:
             self._grow(self.length + size)
         record_write(self.buf + self.length, &record, size, self.count + self.skipped)
         self.length += size
-        if self.count == 0:
-            self.base_timestamp = self.max_timestamp = timestamp
-        elif timestamp > self.max_timestamp:
-            self.max_timestamp = timestamp
         if record.has_key and not record.has_value:
             self.attributes |= BATCH_TOMBSTONES
         if expiry:
             self.attributes |= BATCH_EXPIRY
         if producer:
             self.attributes |= BATCH_NUMBERS
-        self.count += 1
+        self._count(1, timestamp)
         return 0
 
+    cdef int add_unstamped(
+        self, const uint8_t* records, size_t length, uint32_t count, int64_t timestamp,
+    ) except -1 nogil:
+        cdef record_stamp stamp = record_stamp(timestamp, self.count + self.skipped, self.attributes, self.linked)
+        cdef size_t needed = self.length + length + (<size_t> count * RECORD_LINK_HEADER if self.linked else 0)
+        if needed > BATCH_MAX:
+            raise ValueError("the batch would be longer than MAX_BATCH_BYTES; append it and start a new batch")
+        if needed > self.capacity:
+            self._grow(needed)
+        self.length = records_stamp(self.buf + self.length, records, records + length, &stamp) - self.buf
+        self.attributes = stamp.attributes
+        self._count(count, timestamp)
+        return 0
+
+    cdef void _count(self, uint32_t count, int64_t timestamp) noexcept nogil:
+        if self.count == 0:
+            self.base_timestamp = self.max_timestamp = timestamp
+        elif timestamp > self.max_timestamp:
+            self.max_timestamp = timestamp
+        self.count += count
+
     cdef int _grow(self, size_t needed) except -1 nogil:
-        cdef size_t capacity = self.capacity or max(self.previous_length, <size_t> BUILDER_FIRST_CAPACITY)
+        # Growing copies the records, whereas memory that stays unused costs nothing.
+        cdef size_t capacity = self.capacity or max(2 * self.previous_length, <size_t> BUILDER_FIRST_CAPACITY)
         cdef uint8_t* buf
         while capacity < needed:
             capacity *= 2
@@ -204,7 +224,7 @@ cdef class BatchBuilder:
         uint64_t producer=0,
         uint64_t number=0,
     ):
-        """Add a record from Python. Published messages use the C method `add` instead.
+        """Add a record from Python. Published messages use the C method `add_unstamped` instead.
 
         Arguments:
             value: the payload, or None for a tombstone.
@@ -292,6 +312,8 @@ cdef class SparseIndex:
     cdef size_t entry_at(self, int64_t offset) noexcept:
         """Return the last entry at or below an offset, or the first entry."""
         cdef size_t low = 0, high = self.count, middle
+        if high > RECENT_ENTRIES and self.offset_of(high - RECENT_ENTRIES) <= offset:
+            low = high - RECENT_ENTRIES  # most reads are at the end, and each step of the search misses the CPU's cache
         while high - low > 1:
             middle = (low + high) // 2
             if self.offset_of(middle) <= offset:
@@ -437,6 +459,8 @@ cdef class LogSegment:
         BatchCodec codec=None,
     ):
         self.fd = fd
+        if fd >= 0:
+            skip_access_times(fd)
         self.path = path
         self.codec = codec
         self.encodes = codec is not None and codec.encodes
@@ -742,6 +766,8 @@ cdef class LogSegment:
         cdef record_list selected
         cdef frame_format form = frame_format_of(framing, False)
         cdef size_t total = 0, soft = max_bytes if max_bytes else 1
+        cdef RecordEncoder encoder = <RecordEncoder> framing if isinstance(framing, RecordEncoder) else None
+        cdef size_t hard = soft * HARD_LIMIT_FACTOR if encoder is None else <size_t> -1
         cdef int64_t next_offset
         cdef uint64_t position
         cdef int rc
@@ -770,13 +796,12 @@ cdef class LogSegment:
         try:
             with nogil:
                 rc = collect_forward(
-                    &w, position, offset, limit, &form, soft, soft * HARD_LIMIT_FACTOR,
-                    &selected, &total, &next_offset)
+                    &w, position, offset, limit, &form, soft, hard, &selected, &total, &next_offset)
             if rc < 0:
                 _raise_for(&w, self.path)
             if only is not None:
                 only._record_read(&selected, next_offset, False)
-            return encode_frames(&selected, &form), next_offset
+            return encode_frames(&selected, &form) if encoder is None else encoder.encode(&selected, total), next_offset
         finally:
             free(w.data)
             free(selected.refs)
@@ -790,10 +815,19 @@ cdef class LogSegment:
         return self._stop_of(entry) - start
 
 
+cdef class RecordEncoder:
+    """The base of a `Framing` that is not for gRPC. A forward read never splits a batch for it."""
+
+    cdef bytes encode(self, const void* records, size_t size):
+        raise NotImplementedError
+
+
 cdef frame_format frame_format_of(framing, bint reverse) except *:
     """Convert a `Framing`, which the caller keeps alive."""
     if isinstance(framing, bytes):
         return frame_format(<const uint8_t*> PyBytes_AS_STRING(framing), len(<bytes> framing), 0, reverse)
+    if isinstance(framing, RecordEncoder):
+        return frame_format(NULL, 0, 0, reverse)
     assert framing > 0, framing
     return frame_format(NULL, 0, framing, reverse)
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from bench_support import bench, run_of
+from granting import granting_server
 from harness import Nats, Server, run_command
 from secured import MODEL, Files
 from servers import NO_FAILOVER, Servers
@@ -169,13 +170,14 @@ def test_missing_credentials_are_explained(tmp_path, secured, flags, text):
 def test_stream_that_cannot_be_removed_is_named(tmp_path, secured):
     _, err = bench("publish", "--via", "batches", *login(secured, "creator"), cwd=tmp_path, status=1)
     assert re.search(r"stream (\S+) was not removed: .* `liftbridge stream delete \1`", err)
-    assert re.search("PERMISSION_DENIED: .*; ask the server's operator", err)
+    assert re.search("PERMISSION_DENIED: .*; ask an administrator for the role manage", err)
 
 
 def test_denied_subscription_is_explained(tmp_path, secured):
     _, err = bench("mixed", "--via", "batches", *login(secured, "writer"), cwd=tmp_path, status=1)
     assert re.search(
-        f"at server {secured[0].address} .* PERMISSION_DENIED: .*; ask the server's operator", err
+        f"at server {secured[0].address} .* PERMISSION_DENIED: .*; ask an administrator for the role manage",
+        err,
     )
 
 
@@ -323,17 +325,11 @@ def test_only_loopback_servers_imply_a_local_nats():
         check("--server", "localhost,broker.invalid")
 
 
-def test_policy_of_the_manual_is_sufficient(tmp_path):
+def test_grants_of_the_manual_are_sufficient(tmp_path):
     manual = (Path(__file__).parents[2] / "docs/operations/sizing.md").read_text()
-    files = Files(tmp_path)
-    files.model.write_text(re.sub(r"(?m)^m = .*", re.search(r"(?m)^m = .*", manual)[0], MODEL))
-    files.write_policy(*re.findall(r"p, bench, [^`\n]+", manual))
-    files.put("bench", files.add_token("bench"))
-    (files.directory / "bench").chmod(0o600)
-    with Server(
-        tmp_path / "server", files.config(**{"tls.client.authz.tokens": str(files.tokens)})
-    ) as server:
-        arguments = [*SMALL, *login((server, files.directory), "bench")]
+    with granting_server(tmp_path) as granting:
+        client = granting.client(*re.findall(r"liftbridge grant bench (\w+) '(.*)'", manual))
+        arguments = [*SMALL, "--server", granting.server.address, *granting.flags(client)]
         _, err = bench("mixed", "--partitions", 2, "--rate", 100_000_000, *arguments, cwd=tmp_path)
         bench("subscribe", "--batches", *arguments, cwd=tmp_path)
     assert "could not be read" not in err

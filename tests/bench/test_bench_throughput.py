@@ -1,24 +1,33 @@
 """The benchmarks `throughput` and `scaling`."""
 
+import itertools
 import sys
 
 import pytest
 from bench_support import rows
 from deploy_tools import program
 
+from liftbridge.bench.errors import BenchError
+
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the CPU time of others")
 
 
-def turns(part, rates, costs=(1,) * 6):
-    return [part("loads").Result(rate, cost) for rate, cost in zip(rates, costs, strict=False)]
+def turns(part, rates):
+    return [part("loads").Result(rate, 1) for rate in rates]
 
 
-def test_jvm_is_steady_only_when_it_gets_neither_faster_nor_cheaper(part):
-    is_steady = part("throughput").is_steady
-    assert is_steady(turns(part, [50, 100, 101, 99, 130, 102]))
-    assert not is_steady(turns(part, [100] * 5))
-    assert not is_steady(turns(part, [100, 100, 100, 110, 90, 110]))
-    assert not is_steady(turns(part, [100] * 6, [3, 3, 3, 2, 2, 2]))
+def compiling(part, shares):
+    """Return a turn whose rate is its number, and in which the JVM compiles for the next of these shares."""
+    result = part("loads").Result
+    return (result(number, 2, compiler_cpu_us=2 * share) for number, share in enumerate(shares)).__next__
+
+
+def test_turn_counts_only_when_the_jvm_has_stopped_compiling(part):
+    first_warm_turn = part("throughput").first_warm_turn
+    assert first_warm_turn("Kafka", compiling(part, [0.4, 0.2, 0.03, 0])).rate == 2
+    assert first_warm_turn("Liftbridge", compiling(part, [0, 0])).rate == 0
+    with pytest.raises(BenchError, match="still compiling"):
+        first_warm_turn("Kafka", compiling(part, itertools.repeat(0.4)))
 
 
 def test_ratio_is_to_the_better_kafka(part):

@@ -40,7 +40,7 @@ async def work(address: str, group: str, member: str, stream: str, file: str) ->
             anyio.create_task_group() as tasks,
         ):
             if path := os.environ.get("INSTANCE_FILE"):
-                Path(path).write_text(messages._driver.member.instance)
+                Path(path).write_text(messages._session.instance)
 
             async def handle() -> None:
                 async for message in messages:

@@ -6,6 +6,7 @@ import signal
 
 from calls import until
 
+from liftbridge.admin.token_updates import change_token_file
 from liftbridge.protocol import token_file as tokens
 
 ACTIONS = (
@@ -45,7 +46,9 @@ def revoke(files, *servers, keep):
     """Remove all tokens but one."""
     digest = tokens.digest_of(keep)
     with _reloaded(servers, 1):
-        tokens.change(files.tokens, lambda entries: tuple(each for each in entries if each.digest == digest))
+        change_token_file(
+            files.tokens, lambda entries: tuple(each for each in entries if each.digest == digest)
+        )
 
 
 def write(path, text):

@@ -137,11 +137,11 @@ def test_key_chooses_the_partition_that_the_server_would(shared, publish, caplog
 
 def test_default_ack_policy_is_all(shared):
     with sync.connect(shared.address) as client, NatsClient(shared.nats_url) as nats:
-        client.create_stream(name := fresh())
-        copies = nats.subscribe(name)
+        client.create_stream(name := fresh(), group="g")  # so that whole requests pass through NATS
+        arrived = nats.subscribe(name)
         client.publish(name, b"")
         client.publish_to_subject(name, b"")
         with client.publisher(name) as publisher:
             publisher.send(b"")
-        sent = [api_pb2.Message.FromString(copies.get(timeout=TIMEOUT).data[8:]) for _ in range(3)]
+        sent = [api_pb2.Message.FromString(arrived.get(timeout=TIMEOUT).data[8:]) for _ in range(3)]
     assert [message.ackPolicy for message in sent] == [api_pb2.ALL] * 3

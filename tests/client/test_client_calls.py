@@ -483,7 +483,7 @@ def test_responses_out_of_order_reach_their_messages(shared, backend):
 
     async def scenario():
         async with lc.connect(shared.address) as client:
-            await client.create_stream(name)
+            await client.create_stream(name, group="workers")
             async with client.publisher(name) as publisher:
                 freeze(shared.nats_pid)
                 try:

@@ -68,10 +68,9 @@ def test_every_acked_message_arrives_once_and_in_order_through_restarts(tmp_path
 
     async def restart():
         if how == "nats":
-            restarts = server.log.count("killed by SIGKILL; starting it again")
+            connections = server.log.count("liftbridge.nats.acks: connected to NATS")
             os.kill(server.nats_pid, signal.SIGKILL)
-            while server.log.count("killed by SIGKILL; starting it again") == restarts:
-                await anyio.sleep(0.01)
+            await in_thread(lambda: server.wait_nats(connections + 1))
             return
         await in_thread(server.stop if how == "stop" else server.kill)
         await in_thread(server.start)
@@ -348,7 +347,7 @@ def test_at_least_once_publish_waits_for_nats(tmp_path, backend):
 
     async def scenario():
         async with lc.connect(server.address, options=lc.Options(ack_timeout=1.0)) as client:
-            await client.create_stream(name := fresh())
+            await client.create_stream(name := fresh(), group="workers")  # its messages pass through NATS
             impatient = lc.Options(ack_timeout=1.0)
             async with lc.connect(server.address, options=impatient) as other:
                 set_options(impatient, retry_timeout=1.0)

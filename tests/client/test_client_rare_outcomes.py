@@ -5,11 +5,9 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-import trio
 
 import liftbridge.client as lc
 from liftbridge.client._connections import credentials
-from liftbridge.client._groups.reader import StreamCreationTimeLookup
 from liftbridge.client._publish.single import refusal_of
 from liftbridge.client._streams.existing_stream import check_existing_stream
 from liftbridge.client.errors import StatusCode
@@ -66,32 +64,6 @@ async def test_another_event_loop_gets_the_last_token_of_a_function():
     await provider.current()
     copy = provider.for_another_loop()
     assert (await copy.current(), copy.renewable) == (("first", True), False)
-
-
-async def test_lookups_of_creation_times_share_the_failure_of_their_request():
-    requests = []
-
-    async def metadata(names):
-        requests.append(names)
-        await unavailable()
-
-    async def look_up(name):
-        with pytest.raises(lc.UnavailableError):
-            await lookup.of(name)
-
-    lookup = StreamCreationTimeLookup(SimpleNamespace(metadata=metadata))
-    async with trio.open_nursery() as nursery:
-        for name in "ab":
-            nursery.start_soon(look_up, name)
-    assert requests == [["a", "b"]]
-
-
-async def test_missing_stream_has_no_creation_time():
-    async def metadata(names):
-        return SimpleNamespace(streams={})
-
-    with pytest.raises(lc.NotFoundError, match="no stream 'gone'"):
-        await StreamCreationTimeLookup(SimpleNamespace(metadata=metadata)).of("gone")
 
 
 async def no_streams(*args, **kwargs):

@@ -35,5 +35,18 @@ def public_names(environment):
 def test_no_name_or_parameter_of_the_last_release_is_gone():
     before = public_names(released.environment(released.LATEST))
     assert "liftbridge.client.Client.publish(value)" in before
-    # Programs get a publisher from `Client.publisher`, and the manual never showed its constructor.
-    assert before - public_names({}) == {"liftbridge.client.Publisher.__init__(key_warnings)"}
+    # Programs get these objects from a client. The manual never showed their constructors, and these methods
+    # were for the client's own use. The changelog lists them.
+    gone = {name.removeprefix("liftbridge.client.") for name in before - public_names({})}
+    internal = {
+        "Consumer.__init__",
+        "Consumer.join",
+        "Consumer.begun",
+        "Consumer.run",
+        "PublishFuture.settle",
+    }
+    # The constructor of a compiled class has no signature to compare.
+    internal |= {"PublishFuture.__init__", "sync.PublishFuture.__init__"}
+    assert {name for name in gone if name.partition("(")[0] not in internal} == {
+        "Publisher.__init__(key_warnings)"
+    }

@@ -14,9 +14,10 @@ import sys
 import threading
 import time
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from calls import TIMEOUT, fresh
+from calls import TIMEOUT, fresh, until
 from client_support import both_backends, run
 
 import liftbridge.client as lc
@@ -30,8 +31,7 @@ CLASSES = ["Client", "Cluster", "Publisher", "PublishFuture", "Subscription", "C
 INTERNAL = {
     "Client": {"partition_watch"},
     "Publisher": {"run", "close"},
-    "PublishFuture": {"settle"},
-    "Consumer": {"join", "begun", "leave", "run"},
+    "Consumer": {"leave"},
     "Subscription": {"begin"},
 }
 # What `await` and `async with` do otherwise.
@@ -178,6 +178,75 @@ def test_partitioner_cannot_call_the_client(client):
         client.publish(name, b"", partitioner=lambda *_: client.fetch_cursor("any", name))
 
 
+def test_send_does_not_wait_for_the_thread_of_the_client(client):
+    """Otherwise each message would be a request of its own."""
+    client.create_stream(name := fresh())
+    released = threading.Event()
+    with client.publisher(name, max_in_flight=100) as publisher:
+        client._loop.call_soon(released.wait)
+        try:
+            futures = [publisher.send(b"%d" % number) for number in range(100)]
+            assert publisher.outstanding == 100 and not futures[0].done
+        finally:
+            released.set()
+    assert [future.result().offset for future in futures] == list(range(100))
+
+
+def test_threads_share_a_publisher_within_its_limit_and_keep_their_order(client):
+    client.create_stream(name := fresh(), partitions=3)
+    keys, count = [b"a", b"b", b"c", b"d"], 500
+
+    def partitioner(stream, key, value, partitions):
+        if value == b"7":
+            client.stream(stream)  # while the client's thread takes earlier messages
+        return key[0] % partitions
+
+    def send_all(key):
+        for number in range(count):
+            if number % 50 == 9:
+                publisher.send_batch([lc.Outgoing(b"%d" % number, key, {"from": key})])
+            else:
+                publisher.send(b"%d" % number, key=key, headers={"from": key})
+            assert publisher._original._outbox.outstanding <= 20
+
+    with client.publisher(name, partitioner=partitioner, max_in_flight=20) as publisher:
+        with ThreadPoolExecutor(len(keys)) as threads:
+            list(threads.map(send_all, keys))
+    with client.subscribe(name, start="earliest", stop="latest") as messages:
+        stored = [(each.key, each.headers["from"], int(each.value)) for each in messages]
+    for key in keys:
+        assert [each for each in stored if each[0] == key] == [(key, key, number) for number in range(count)]
+
+
+def test_batch_that_waits_for_room_does_not_lock_other_threads_out(client):
+    """They wait for the client's thread instead, where the timeout of a worker can stop them."""
+    client.create_stream(name := fresh())
+    released, waiting = threading.Event(), client._loop._worker.calls
+    with client.publisher(name, max_in_flight=1) as publisher, ThreadPoolExecutor(2) as threads:
+        client._loop.call_soon(released.wait)
+        try:
+            batch = threads.submit(publisher.send_batch, [b"one", b"two"])
+            until(lambda: len(waiting) == 1)
+            single = threads.submit(publisher.send, b"three")
+            until(lambda: len(waiting) == 2)
+        finally:
+            released.set()
+    assert sorted(each.result().offset for each in (*batch.result(), single.result())) == [0, 1, 2]
+
+
+def test_signal_handler_can_flush_while_its_thread_sends(client, monkeypatch):
+    client.create_stream(name := fresh())
+    with client.publisher(name) as publisher:
+        call_soon = client._loop.call_soon
+
+        def interrupted(function):
+            call_soon(function)
+            publisher.flush()
+
+        monkeypatch.setattr(client._loop, "call_soon", interrupted)
+        assert publisher.send(b"one").done
+
+
 # Loops, threads, Ctrl-C.
 
 
@@ -233,6 +302,32 @@ def test_task_of_a_call_is_not_freed_in_the_callers_thread():
         loop.stop()
     assert len(threads) == 20
     assert threading.current_thread() not in threads
+
+
+def test_ctrl_c_at_any_step_of_a_call_raises_keyboard_interrupt():
+    """Python runs signal handlers when a function begins and when a built-in one has returned."""
+
+    def interrupt(frame, event, argument):
+        nonlocal steps_left
+        if event in ("call", "c_return") and (steps_left := steps_left - 1) == 0:
+            raise KeyboardInterrupt
+
+    loop = sync_loop.BackgroundEventLoop()
+    gc.disable()  # Python discards an exception in a finalizer
+    try:
+        for step in range(1, 50):
+            steps_left, is_interrupted = step, False
+            try:
+                sys.setprofile(interrupt)
+                loop.run(asyncio.sleep, 0.002)
+                sys.setprofile(None)
+            except KeyboardInterrupt:
+                is_interrupted = True
+            assert is_interrupted == (steps_left == 0), step
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+        loop.stop()
 
 
 def test_garbage_collected_client_ends_its_thread(server):

@@ -15,6 +15,7 @@ from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 
 from liftbridge.admin.command_line import CommandLine
 from liftbridge.admin.health import HealthFinding
+from liftbridge.admin.token_updates import change_token_file
 from liftbridge.client import sync
 from liftbridge.console.findings import finding_document
 from liftbridge.proto import api_pb2
@@ -474,7 +475,7 @@ def test_keys(tab):
 
 def test_the_login(window, shared, tmp_path):
     file = tmp_path / "people"
-    tokens.change(file, lambda _: (tokens.with_password("ann", tokens.NEVER, PASSWORD)[0],))
+    change_token_file(file, lambda _: (tokens.with_password("ann", tokens.NEVER, PASSWORD)[0],))
     with started(shared.address, "--auth-file", str(file)) as (url, _), Tab(window, url) as tab:
         page = tab.load()
         page.get_by_label("Name").fill("ann")

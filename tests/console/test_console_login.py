@@ -5,11 +5,11 @@ from console_support import PASSWORD, URL, write_passwords
 from starlette.testclient import TestClient
 
 from liftbridge.admin.connection import ConnectionTarget
+from liftbridge.admin.token_updates import change_token_file
 from liftbridge.console import login as logins
 from liftbridge.console.app import ConsoleSettings, make_app
 from liftbridge.console.login import PasswordAuthenticator
 from liftbridge.console.poller import ClusterPoller
-from liftbridge.protocol import token_file as tokens
 from liftbridge.protocol.token_file import TokenFileError
 
 
@@ -52,7 +52,7 @@ def test_wrong_names_and_passwords(http, name, password):
 
 def test_a_revoked_name_is_logged_out(http, file):
     http.post("/api/login", json={"name": "ann", "password": PASSWORD})
-    tokens.change(file, lambda entries: ())
+    change_token_file(file, lambda entries: ())
     assert http.get("/api/session").json()["user"] is None
 
 
@@ -84,7 +84,7 @@ def test_files_that_cannot_be_used(tmp_path, file):
     file.chmod(0o644)
     with pytest.raises(TokenFileError, match="chmod 600"):
         PasswordAuthenticator(file)
-    tokens.change(file, lambda entries: ())
+    change_token_file(file, lambda entries: ())
     file.chmod(0o600)
     with pytest.raises(TokenFileError, match="has no password"):
         PasswordAuthenticator(file)

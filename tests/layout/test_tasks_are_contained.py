@@ -35,6 +35,8 @@ UNGUARDED = {
     },
     "passes its exception to a replica or a call": {
         "broker/partitions/replica/role.py": ["task"],
+        "broker/partitions/lifecycle.py": ["takeover.run"],
+        "broker/partitions/intake/takeover.py": ["wait_patiently"],
         "broker/queues/loading.py": ["self._run"],
     },
     "reads no messages, and the server is unsafe or useless without it": {

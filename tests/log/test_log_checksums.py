@@ -25,7 +25,9 @@ def test_checksums_equal_published_values(function, data, value):
 
 
 # Lengths around the width of a step and of the three interleaved lanes.
-@pytest.mark.parametrize("length", [1, 7, 8, 9, 63, 1023, 3071, 3072, 3073, 6144, 9999, 100_001])
+@pytest.mark.parametrize(
+    "length", [1, 7, 8, 9, 63, 503, 504, 508, 1023, 3071, 3072, 3073, 6144, 9999, 100_001]
+)
 @pytest.mark.parametrize("start", [0, 1, 5])
 def test_hardware_crc_equals_software_at_every_length_and_alignment(length, start):
     data = memoryview(bytes(n * 7 % 251 for n in range(length + start)))[start:]

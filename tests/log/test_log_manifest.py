@@ -39,6 +39,21 @@ def write_states(path):
     return manifest, ends
 
 
+def test_position_of_the_copies_lasts_until_it_is_changed_or_its_log_is_removed(path):
+    manifest = Manifest(path, {A: FULL, B: FULL})
+    manifest.record_copied(A, 30)
+    manifest.record_copied(B, 40)
+    manifest.flush()
+    manifest.put(A, FULL._replace(committed=95))
+    manifest.flush()
+    assert read_manifest(path).copied == {A: 30, B: 40}
+    manifest.record_copied(A, 95)
+    manifest.remove([B])
+    manifest.record_copied(B, 50)
+    manifest.flush()
+    assert read_manifest(path) == ManifestContent({A: FULL._replace(committed=95)})
+
+
 def framed(body):
     return struct.pack("<II", len(body), crc32c(body)) + body
 

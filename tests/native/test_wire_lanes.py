@@ -8,9 +8,21 @@ from types import SimpleNamespace
 import pytest
 from callers import unframe
 from lane_cluster import NOW, STREAM_ID, Cluster
+from part_frames import (
+    ANSWERED,
+    INTERRUPTED,
+    MESSAGE_RUN,
+    PART_HEADER,
+    PERMANENT_ERROR,
+    RETRYABLE_ERROR,
+    result,
+)
 from rounds import soak
+from xxhash import xxh64_intdigest
 
+from liftbridge.log import layout
 from liftbridge.native._wire import (
+    LaneNotEmpty,
     Part,
     PublishCallKind,
     RequestBudgetBase,
@@ -24,13 +36,6 @@ BATCH_CALL = PublishCallKind.BATCH_CALL
 PARTITIONS = 2
 MAX_MESSAGE = 300
 TIMEOUT = 30
-
-# These are formats between servers of different releases.
-PART_HEADER = struct.Struct("<16s5Q6I4B")
-PART_ENTRY = struct.Struct("<2Q4I")
-RESULT_HEADER = struct.Struct("<Qq3I")
-OUTCOME = struct.Struct("<2qIB")
-ANSWERED, PERMANENT_ERROR, RETRYABLE_ERROR, INTERRUPTED = range(4)
 
 
 @pytest.fixture(autouse=True)
@@ -154,7 +159,6 @@ class Scenario:
         self.append_failure_rate = rng.choice([0, 0.02, 0.2])
         for partition in self.cluster.partitions:
             partition.append_fails = lambda: rng.random() < self.append_failure_rate
-            partition.is_shared = rng.random() < 0.3
 
     def connected(self):
         return [client for client in self.clients if client.call is not None]
@@ -164,7 +168,6 @@ class Scenario:
             "publish": 15,
             "deliver": 40,
             "commit": 10,
-            "confirm": 10,
             "retry": 15,
             "locate": 5,
             "read": 8,
@@ -195,7 +198,6 @@ class Scenario:
             "commit": lambda: partition.commit(offset),
             "elect": lambda: partition.elect(server, offset),
             "hold": lambda: setattr(partition, "is_admitting", rng.random() < 0.7),
-            "confirm": server.confirm_copies,
             "retry": server.retry,
             "locate": server.relocate,
             "rewind": server.rewind,
@@ -271,15 +273,6 @@ def reasons(call):
     return [response.asyncError.reasonCode for response in responses]
 
 
-def result(attempt_id, status, outcomes, errors):
-    encoded = [api_pb2.PublishAsyncError(**error).SerializeToString() for error in errors]
-    return (
-        RESULT_HEADER.pack(attempt_id, NOW, status, len(outcomes), len(errors))
-        + b"".join(OUTCOME.pack(*outcome) for outcome in outcomes)
-        + b"".join(struct.pack("<I", len(error)) + error for error in encoded)
-    )
-
-
 def test_failed_parts_are_freed_behind_one_that_still_waits(server, clock):
     server.feed(server.open(PublishCallKind.UNARY_CALL), request())
     server.rewind()
@@ -330,6 +323,42 @@ def test_failed_parts_do_not_widen_the_window(server):
     assert (len(server.lanes), server.lanes.answered) == (0, 0)
 
 
+def test_message_waits_until_the_leader_admits_it(cluster, server):
+    (partition,) = cluster.partitions
+    partition.is_admitting = False
+    server.feed(call := server.open(), request())
+    cluster.deliver()
+    assert partition.values == []
+    partition.is_admitting = True
+    cluster.settle()
+    assert (partition.values, reasons(call)) == ([b"v"], [""])
+
+
+def test_lane_waits_once_for_the_messages_that_went_through_nats(cluster, server):
+    call = server.open()
+    for server.via_nats, value in (True, b"a"), (False, b"b"), (False, b"c"):
+        server.relocate()
+        server.feed(call, request(value))
+    assert (server.nats.take().count(b"PUB "), cluster.in_transit) == (1, [])
+    server.flushing.pop().end_flush()
+    server.feed(call, request(b"d"))
+    while cluster.in_transit:
+        cluster.deliver()
+    assert (cluster.partitions[0].values, server.flushing) == ([b"b", b"c", b"d"], [])
+
+
+def test_message_through_nats_waits_for_those_in_the_lane(cluster, server):
+    call = server.open()
+    for server.via_nats in False, True:
+        server.relocate()
+        server.feed(call, request())
+    assert (server.nats.take(), type(call.wait)) == (b"", LaneNotEmpty)
+    cluster.settle()
+    assert call.wait.part.is_finished
+    server.feed(call, request())
+    assert server.nats.take().count(b"PUB ") == 1
+
+
 def test_message_does_not_overtake_one_that_has_timed_out_in_nats(cluster, server, clock):
     call = server.open()
     for server.via_nats in (True, False):
@@ -350,7 +379,7 @@ def test_message_does_not_overtake_one_that_was_resent_to_a_readonly_partition(c
     server.retry()
     cluster.in_transit.clear()
     readonly = {"code": "READONLY", "reasonCode": "READONLY"}
-    server.lanes.receive_results(result(2, ANSWERED, [(-1, 0, 1, False)], [readonly]))
+    server.lanes.receive_results(result(2, ANSWERED, [(-1, 0, 1, 1, False)], [readonly]))
     cluster.settle()
     assert (reasons(call), cluster.partitions[0].values) == (["OUTCOME_UNKNOWN", "READONLY"], [])
 
@@ -392,7 +421,7 @@ def test_response_with_10000_different_long_refusals_fits_into_4_mib(cluster, se
             {"code": "BAD_REQUEST", "reasonCode": "BAD_REQUEST", "message": f"{attempt_id} {index:01000}"}
             for index in indexes
         ]
-        outcomes = [(-1, 0, index + 1, False) for index in indexes]
+        outcomes = [(-1, 0, 1, index + 1, False) for index in indexes]
         server.lanes.receive_results(result(attempt_id, ANSWERED, outcomes, errors))
     answers = call.responses.take_answers()
     assert len(answers) < 4 << 20
@@ -436,21 +465,29 @@ def test_layout_of_parts_and_results_never_changes(tmp_path):
     frames = [data for _, _, data in cluster.in_transit]
     assert [PART_HEADER.unpack_from(data)[-2] for data in frames] == [1, 3, 2], "the kinds of numbering"
     sender = PART_HEADER.unpack_from(frames[0])[1]
-    encoded = numbered.SerializeToString()
-    body = b"ack.1.0" + PART_ENTRY.pack(1, 77, 20_000, 6, 67, len(encoded)) + encoded
+    producer = stored_producer(9, STREAM_ID, 5, partition)
+    subject = b"s.%d" % partition
+    fields = (
+        api_pb2.Message(timestamp=1 << 56).SerializeToString()
+        + b"\x3a%c\0%b" % (0x80 | len(subject), subject)  # the padded length says that NATS gets a copy
+        + api_pb2.Message(key=b"a", value=b"v").SerializeToString()
+    )
+    flags = layout.HAS_KEY | layout.HAS_VALUE | layout.HAS_NUMBER
+    record = struct.pack("<2I4HQI", 44 + len(fields), 0, flags, len(subject), 0, 0, xxh64_intdigest(b"a"), 1)
+    record += struct.pack("<2Q", producer, 77 | 20_000 << 40) + fields
+    body = MESSAGE_RUN.pack(0, 0, 1, len(record), 6, 0, 0, False, False, False, False) + record
     header = {
         "stream_id": STREAM_ID, "sender": sender, "attempt_id": 2, "previous": 1,
-        "producer": stored_producer(9, STREAM_ID, 5, partition), "oldest_number": 0, "partition": partition,
-        "key_partitions": 5, "age": 0, "count": 1, "length": len(body), "inbox_length": 7, "kind": 2,
+        "producer": producer, "oldest_number": 0, "partition": partition,
+        "key_partitions": 5, "age": 0, "count": 1, "length": len(body), "inbox_length": 0, "kind": 2,
         "policy": 1, "numbering": 3, "is_awaited": 1,
     }  # fmt: skip
     assert frames[1] == PART_HEADER.pack(*header.values()) + body
 
     for _ in frames:
         cluster.deliver()
-    cluster.servers[1].confirm_copies()
     cluster.partitions[partition].commit()
-    assert cluster.in_transit[-1][2] == result(3, ANSWERED, [(2, NOW, 0, False)], [])
+    assert cluster.in_transit[-1][2] == result(3, ANSWERED, [(2, NOW, 1, 0, False)], [])
 
 
 @pytest.mark.parametrize(

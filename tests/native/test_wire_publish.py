@@ -551,16 +551,17 @@ def test_only_messages_above_a_new_limit_are_refused(owner):
     assert failures(other) == [("", "OUTCOME_UNKNOWN")]
 
 
-def test_message_that_may_have_overtaken_an_oversized_one_has_an_unknown_outcome(owner):
+def test_messages_behind_an_oversized_one_have_not_reached_any_stream(owner):
     owner.table.put(StreamRoute(b"logs", b"shop.logs", 1, False))
     call = owner.open()
-    send(owner, call, ("logs", 0, 5000), ("orders", 0, 1), ("logs", 0, 1))
+    send(owner, call, ("orders", 0, 1), ("logs", 0, 5000), ("orders", 0, 1), ("logs", 0, 1))
     owner.router.refuse_larger(4000, "too large", "again")
     owner.router.lose("lost")
     assert sorted(failures(call)) == [
-        ("0", "MESSAGE_TOO_LARGE"),
-        ("1", "OUTCOME_UNKNOWN"),
+        ("0", "OUTCOME_UNKNOWN"),
+        ("1", "MESSAGE_TOO_LARGE"),
         ("2", "PUBLISH_AGAIN"),
+        ("3", "PUBLISH_AGAIN"),
     ]
 
 

@@ -19,6 +19,7 @@ from elections import ELECTIONS
 from failovers import FAILOVERS
 from follower_reads import FOLLOWER_READS
 from keyed_streams import KEYED_STREAMS
+from nats_copies import NATS_COPIES
 from ordered_queues import ORDERED_QUEUES
 from planted_bug import ROOT, Bug, built
 from publish_lanes import PUBLISH_LANES
@@ -43,6 +44,7 @@ BUGS = {
         *REPLICATION,
         *FAILOVERS,
         *QUEUE_FAILOVERS,
+        *NATS_COPIES,
     )
 }
 

@@ -1,6 +1,6 @@
 """A bug that is planted in a temporary copy of the source, to show that a test finds it.
 
-Compiling takes long, so all bugs in Cython share one build. Their new text has to depend on the word
+Compiling takes long, so all bugs in Cython and C share one build. Their new text has to depend on the word
 `PLANTED`, which becomes an expression that is true only while that bug is hunted.
 
 Invariant: the checkout itself never changes.
@@ -93,7 +93,9 @@ def built(bugs: Iterable[Bug]) -> Iterator[Path]:
                 if edit.extension is not None:
                     file, switch = copy / PACKAGE / edit.path, f'(getenv("{bug._switch}") != NULL)'
                     text = edit._replace(new=edit.new.replace("PLANTED", switch)).applied_to(file.read_text())
-                    file.write_text(f"from libc.stdlib cimport getenv\n{text}")
+                    is_c = edit.path.endswith(".h")
+                    declaration = "#include <stdlib.h>" if is_c else "from libc.stdlib cimport getenv"
+                    file.write_text(f"{declaration}\n{text}")
                     extensions.add(edit.extension)
         for name in ("setup.py", "pyproject.toml", "README.md", "LICENSE"):
             shutil.copy(ROOT / name, copy)

@@ -4,6 +4,7 @@ from planted_bug import Bug, Edit
 
 IDS = "tests/native/test_wire_message_ids.py"
 NUMBERS = "tests/native/test_wire_producer_numbers.py"
+LATE = "tests/native/test_wire_late_numbers.py"
 RESENDING = "tests/virtual/test_virtual_producer_numbers.py"
 NEW_SINK = "            log.deduplication.purge(self.metadata.purged)\n"
 
@@ -84,6 +85,33 @@ REPEATED_MESSAGES = (
         "gap-accepted",
         [Edit("native/wire/checker.pxi", "or numbered.unacked == 0", "or numbered.unacked == 0 or PLANTED")],
         [f"{NUMBERS}::test_message_behind_a_gap_is_refused_until_the_gap_is_closed"],
+    ),
+    Bug(
+        "late-message-is-stored-as-a-new-beginning",
+        [
+            Edit(
+                "native/wire/partition.pxi",
+                "elif place == NUMBER_PASSED:",
+                "elif place == NUMBER_PASSED and not PLANTED:",
+            )
+        ],
+        [f"{LATE}::test_descending_numbers_are_recognized_after_a_restart_and_by_a_follower"],
+    ),
+    Bug(
+        "late-numbers-are-not-remembered",
+        [
+            Edit(
+                "native/log/producers.h",
+                "        offset = late_find(p->late, number);",
+                "        offset = PLANTED ? -1 : late_find(p->late, number);",
+            )
+        ],
+        [f"{LATE}::test_each_number_is_stored_once_through_truncations_restarts_and_failovers"],
+    ),
+    Bug(
+        "late-numbers-stay-after-a-truncation",
+        [Edit("native/log/producers.h", "    late_cut(p->late,", "    late_cut(PLANTED ? NULL : p->late,")],
+        [f"{LATE}::test_truncation_forgets_only_the_late_numbers_that_it_removes"],
     ),
     Bug(
         "publisher-renumbers-after-a-gap",  # -1 in `_early` tells the queue about the refusal

@@ -106,8 +106,18 @@ REVERTED_FIXES = (
     ),
     Bug(
         "leader-without-nats-keeps-leading",
-        [Edit("core/metadata/health.py", "if not own.has_nats:", "if False:")],
+        [Edit("core/metadata/health.py", "if not own.has_nats and any(", "if False and any(")],
         run="test_virtual_nats_loss.py::test_leader_without_nats_hands_over leader=other how=refused",
+    ),
+    Bug(
+        "calls-wait-for-held-nats-messages",
+        [Edit("broker/partitions/intake/nats_intake.py", "may_pass and self.state in PASSABLE", "False")],
+        run="test_virtual_nats_outage.py::test_acks_take_no_longer size=3 how=killed plain=flowing",
+    ),
+    Bug(
+        "messages-of-calls-hide-a-gap",
+        [Edit("broker/partitions/intake/nats_intake.py", "if self.gaps.is_hidden and", "if False and")],
+        run="test_virtual_nats_outage.py::test_gap_covers_the_outage_although_the_log_has_grown size=1",
     ),
     Bug(
         "cut-off-server-keeps-subscriptions",
@@ -135,7 +145,7 @@ REVERTED_FIXES = (
         "broken-connection-stays-in-queue-group",
         [
             Edit(
-                "broker/partitions/replica/nats_intake.py",
+                "broker/partitions/intake/nats_intake.py",
                 "self.subscriptions.set_group(new_queue_group(self.replica))",
                 "pass",
             )
@@ -147,7 +157,7 @@ REVERTED_FIXES = (
         "publishes-wait-for-silent-nats",
         [Edit("broker/failover/service.py", "self._publishes.close_if_silent()", "pass")],
         run="test_virtual_nats_loss.py::"
-        "test_publishers_get_an_error_at_a_server_whose_nats_is_silent lost=nats",
+        "test_publishers_to_subjects_get_an_error_at_a_server_whose_nats_is_silent lost=nats",
     ),
     # Definite answers are true.
     Bug(

@@ -3,7 +3,7 @@
 import pytest
 
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.group_member import Member, Recovery, decode_assignments, encode_assignments
+from liftbridge.protocol.group_member import Member, decode_assignments, encode_assignments
 from liftbridge.protocol.group_partitions import Tenure
 from liftbridge.protocol.names import FROM_OLDEST
 
@@ -17,11 +17,9 @@ def answer(member, now, epoch, granted=(), revoked=(), **fields):
     return member.on_assignment(response, now, now)
 
 
-def owner(cooperative=True, **fields):
+def owner(**fields):
     member = Member("g", "c", "run", api_pb2.GroupStart(), handover_timeout=60)
-    timeouts = {"consumerTimeout": 15 * 10**9, "coordinatorTimeout": 15 * 10**9}
-    joined = api_pb2.JoinConsumerGroupResponse(coordinator="s1", epoch=1, cooperative=cooperative, **timeouts)
-    member.on_joined(joined, 0)
+    member.on_joined(api_pb2.JoinConsumerGroupResponse(coordinator="s1", epoch=1, consumerTimeout=15 * 10**9))
     (owned,) = answer(member, 0, 1, [KEY], **fields)
     return member, owned
 
@@ -58,12 +56,9 @@ def test_lease_ends_before_the_member_can_expire():
     assert not member.next_heartbeat(5).waitMs
 
 
-@pytest.mark.parametrize(
-    ("cooperative", "starts_stored", "last"),
-    [(True, True, FROM_OLDEST), (True, False, None), (False, False, -1)],
-)
-def test_missing_position_is_resolved_only_with_the_original_server(cooperative, starts_stored, last):
-    member, owned = owner(cooperative, startsStored=starts_stored)
+@pytest.mark.parametrize(("starts_stored", "last"), [(True, FROM_OLDEST), (False, None)])
+def test_member_never_resolves_a_missing_position_by_its_start(starts_stored, last):
+    member, owned = owner(startsStored=starts_stored)
     assert member.open(owned, created=1, cursor=-1) == last
 
 
@@ -80,24 +75,9 @@ def test_unstored_progress_is_kept_unless_recreated_or_reset(created, cursor, la
 
 
 @pytest.mark.parametrize(
-    ("group", "now", "is_refused", "recovery"),
-    [
-        (None, 1, True, Recovery.JOIN_AGAIN),
-        (None, 1, False, Recovery.RETRY_LATER),
-        (None, 10, False, Recovery.JOIN_AGAIN),
-        (("s1", 1), 1, True, Recovery.JOIN_AGAIN),
-        (("s2", 2), 1, True, Recovery.RETRY_NOW),
-        (("s1", 1), 1, False, Recovery.RETRY_LATER),
-        (("s1", 1), 16, False, Recovery.REPORT_COORDINATOR),
-    ],
+    ("coordinator", "epoch", "is_at_once"), [("s2", 2, True), ("s1", 1, False), ("s1", 0, False)]
 )
-def test_recovery_after_a_failed_heartbeat(group, now, is_refused, recovery):
+def test_failed_heartbeat_is_repeated_at_once_if_the_group_has_changed(coordinator, epoch, is_at_once):
     member, owned = owner()
-    assert member.on_heartbeat_failed(group, now, is_refused=is_refused) is recovery
-    assert owned.lost == (recovery is Recovery.JOIN_AGAIN)
-
-
-def test_member_that_returns_does_not_start_at_new_messages_again():
-    member, _ = owner(startsStored=True)
-    member.lose_all()
-    assert member.plain_heartbeat().start.position == api_pb2.EARLIEST
+    assert (member.on_heartbeat_failed(coordinator, epoch) == 0) == is_at_once
+    assert not owned.revoked

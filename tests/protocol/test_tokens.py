@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from liftbridge.admin.token_updates import change_token_file
 from liftbridge.protocol import token_file as tokens
 from liftbridge.protocol.token_file import NEVER, TokenEntry, TokenFileError
 
@@ -18,7 +19,7 @@ def lines(path: Path) -> list[str]:
 
 
 def add(path: Path, *entries: TokenEntry) -> None:
-    tokens.change(path, lambda old: (*old, *entries))
+    change_token_file(path, lambda old: (*old, *entries))
 
 
 def test_written_file_can_be_read_and_has_no_secret(tmp_path):
@@ -42,7 +43,7 @@ def test_change_keeps_comments_order_and_group_permission(tmp_path):
     one, two, three = (tokens.with_token(name, NEVER)[0] for name in ("one", "two", "three"))
     path.write_text(f"# who may call\n{one.line()}\n{two.line().strip()}")
     path.chmod(0o644)
-    tokens.change(path, lambda old: (old[1], three))
+    change_token_file(path, lambda old: (old[1], three))
     assert lines(path) == ["# who may call", "", two.line().strip(), three.line().strip()]
     assert path.stat().st_mode & 0o777 == 0o640
 
@@ -52,7 +53,7 @@ def test_token_can_be_revoked_in_a_file_from_windows(tmp_path):
     one, two = (tokens.with_token(name, NEVER)[0] for name in ("one", "two"))
     path.write_bytes(f"# Schlüssel\r\n{one.line()}\r\n{two.line()}".encode("utf-8-sig"))
     assert tokens.read(path) == (one, two)
-    tokens.change(path, lambda old: old[1:])
+    change_token_file(path, lambda old: old[1:])
     assert path.read_bytes() == f"# Schlüssel\n\n{two.line()}".encode()
 
 

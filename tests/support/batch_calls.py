@@ -10,6 +10,7 @@ from waiting import TIMEOUT
 from liftbridge.proto import api_pb2
 
 BY_KEY = api_pb2.PublishRequest.PARTITION_BY_KEY
+SPREAD = api_pb2.PublishRequest.PARTITION_SPREAD
 
 
 def numbers(count: int) -> list[bytes]:

@@ -30,7 +30,8 @@ BUILD_SECONDS = 900
 REQUIREMENTS = ("python-liftbridge==0.0.7", "protobuf<4", "grpcio<2", "setuptools<81")
 # By language, the programs that it needs. Maven is also packaged without a compiler.
 TOOLCHAINS = {"go": ["go"], "java": ["java", "javac", "mvn"], "typescript": ["node", "npm"]}
-LANGUAGES = list(TOOLCHAINS)
+LANGUAGES = list(TOOLCHAINS)  # those of sdk/
+DRIVEN_LANGUAGES = [*LANGUAGES, "python"]
 CLONE = "/path/to/liftbridge"  # how the libraries' READMEs write the path of a clone
 _BUILD_OUTPUT = {"target", "dist", "node_modules"}
 _CLASS_PATH = "target/classes:target/test-classes:target/dependency/*"
@@ -186,6 +187,8 @@ def example(language):
 
 def driver_command(language, built=None):
     """Return the command line of a library's driver. `built` may be one of `planted_libraries`."""
+    if language == "python":
+        return [sys.executable, ROOT / "tests/system/sdk/python_driver.py"]
     built = built or library(language)
     return _command(language, built, go="driver", java="liftbridge.Driver", typescript="dist/test/driver.js")
 

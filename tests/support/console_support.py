@@ -17,6 +17,7 @@ from starlette.testclient import TestClient
 from waiting import TIMEOUT, until
 
 from liftbridge.admin.connection import ConnectionTarget
+from liftbridge.admin.token_updates import change_token_file
 from liftbridge.client import BrokerState, BrokerStatus
 from liftbridge.console.actions import ACTIONS
 from liftbridge.console.app import ConsoleSettings, make_app
@@ -91,7 +92,7 @@ def password_entry(name: str) -> token_file.TokenEntry:
 
 def write_passwords(file: Path, *names: str) -> Path:
     """Make these the users of a file for --auth-file, and return the file."""
-    token_file.change(file, lambda _: tuple(map(password_entry, names)))
+    change_token_file(file, lambda _: tuple(map(password_entry, names)))
     return file
 
 

@@ -278,6 +278,7 @@ class Server:
         self.server_id = ""
         self.lines: list[str] = []
         self._stopped: object = None  # the last process whose exit the test expects
+        self._served: object = None  # the last process that has begun to serve
         self._up = threading.Event()
         self._reader = threading.Thread()
         self._channels: list[grpc.Channel] = []
@@ -391,7 +392,9 @@ class Server:
 
     def wait_up(self) -> Server:
         """Wait until a spawned server serves clients."""
-        if not self._up.wait(START_SECONDS) or self.process is None or self.process.poll() is not None:
+        self._up.wait(START_SECONDS)
+        # The output of a server that has failed can end before its exit status is known.
+        if self.process is None or self._served is not self.process or self.process.poll() is not None:
             self.close()
             raise AssertionError(f"the server did not start:\n{self.log}")
         return self
@@ -404,6 +407,7 @@ class Server:
                 self.contained_failures.append(line)
             if found := SERVING.search(line):
                 self.grpc_port, self.server_id = int(found[2]), found[3]
+                self._served = process
                 up.set()
             if found := NATS_UP.search(line):
                 self.nats_url = found[1]

@@ -25,6 +25,7 @@ from liftbridge.core.metadata.nats_gaps import Gap, GapRecord
 from liftbridge.core.metadata.operations import (
     AddPartitionsOperation,
     ChangeMembersOperation,
+    ChangeSubscriptionsOperation,
     CreateStreamOperation,
     DeleteStreamOperation,
     FinishUpgradeOperation,
@@ -302,7 +303,13 @@ of_members = st.builds(
     instance=st.sampled_from(["", "first run", "second run"]),
     replaced=st.integers(0, 5),
     work_timeout_ms=st.sampled_from([0, 60_000]),
+    patterns=st.sampled_from([(), (), ("*",)]),
+    client=st.sampled_from(["", "shop"]),
 ) | st.builds(LeaveGroupOperation, st.just("g"), consumers, st.integers(0, 5), st.booleans())
+some_names = st.sets(st.sampled_from(NAMES), max_size=2).map(lambda names: tuple(sorted(names)))
+of_members |= st.builds(
+    ChangeSubscriptionsOperation, st.just("g"), consumers, st.integers(0, 5), some_names, some_names
+)
 of_groups = of_members | st.builds(ChangeMembersOperation, st.just("g"), _batches(of_members))
 # They fit the state when their turn comes, as far as names of brokers allow it.
 fitting = (of_brokers | of_replicas | of_groups).map(lambda operation: ("fitting", operation))
@@ -383,11 +390,11 @@ def fitted(state: ClusterState, operation: Operation) -> Operation:
         return dataclasses.replace(
             operation, changes=tuple(fitted(state, change) for change in operation.changes)
         )
-    if isinstance(operation, JoinGroupOperation | LeaveGroupOperation):
+    if isinstance(operation, JoinGroupOperation | LeaveGroupOperation | ChangeSubscriptionsOperation):
         group = state.groups.get(operation.group_id)
         member = None if group is None else group.members.get(operation.consumer_id)
         joined = 0 if member is None else member.joined
-        if isinstance(operation, LeaveGroupOperation):
+        if not isinstance(operation, JoinGroupOperation):
             return dataclasses.replace(operation, joined=joined)
         streams = tuple(name for name in operation.streams if name in state.streams)
         return dataclasses.replace(operation, streams=streams or operation.streams, replaced=joined)

@@ -16,6 +16,7 @@ from calls import TIMEOUT
 from cryptography import x509
 from harness import Server
 
+from liftbridge.admin.token_updates import change_token_file
 from liftbridge.broker.authz.rpcs import RPCS
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol import token_file as tokens
@@ -113,7 +114,7 @@ class Files:
     def add_token(self, name: str, expires: float = NEVER) -> str:
         """Add an entry to the file of tokens; returns the token."""
         entry, token = tokens.with_token(name, expires)
-        tokens.change(self.tokens, lambda entries: (*entries, entry))
+        change_token_file(self.tokens, lambda entries: (*entries, entry))
         return token
 
     def api(self, server: Server, name: str | None) -> Any:

@@ -6,6 +6,7 @@
     groups   members that are slow, hang, fail or read from followers while servers fail, without end
     nats     plain messages for two streams while NATS servers and servers fail, without end
     interest subscribers on NATS that come and go while copies are dropped and servers fail, without end
+    copies   a second stream that records the copies of the first while NATS and servers fail, without end
     isolation  producers beside a slow, full or dead server, with expiring tokens, without end
     acked    leaders on congested links that give up their partitions for every reason, without end
     distance bulk work beside live messages, on links of 1 to 150 ms and 5 to 50 Mbit/s, without end
@@ -51,6 +52,7 @@ SCENARIO_FILES = (
     "groups",
     "nats_cluster",
     "interest",
+    "copies",
     "isolation",
     "acked",
     "bulk_work",
@@ -117,6 +119,11 @@ def interest_runs(seed: int) -> Iterator[Run]:
         yield Run("test_virtual_interest", "test_subscribers_come_and_go", {}, each)
 
 
+def copy_runs(seed: int) -> Iterator[Run]:
+    for each in itertools.count(seed * 10**6):
+        yield Run("test_virtual_copies", "test_second_stream_has_each_message_once_after_faults", {}, each)
+
+
 def isolation_runs(seed: int) -> Iterator[Run]:
     for each in itertools.count(seed * 10**6):
         yield Run(isolation.__name__, "test_bystanders", isolation.draw_case(random.Random(each)), each)
@@ -138,6 +145,7 @@ def planned_runs(kind: str, seed: int) -> Iterator[Run]:
         "groups": group_runs,
         "nats": nats_runs,
         "interest": interest_runs,
+        "copies": copy_runs,
         "isolation": isolation_runs,
         "acked": acked_runs,
         "distance": distance_runs,
@@ -258,6 +266,7 @@ def _parse_arguments() -> argparse.Namespace:
             "groups",
             "nats",
             "interest",
+            "copies",
             "isolation",
             "acked",
             "distance",

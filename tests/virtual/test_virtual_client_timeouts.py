@@ -31,7 +31,10 @@ async def form_with_stream(cluster, size=1):
 async def test_message_sent_before_a_refusal_may_be_stored(cluster):
     """The server accepts a message and is killed. It restarts without a majority, and refuses the retry."""
     await form_with_stream(cluster, size=3)
-    async with cluster.client("s1") as client, client.publisher(STREAM, at_least_once=True) as publisher:
+    async with (
+        cluster.client("s1", retry_timeout=30) as client,
+        client.publisher(STREAM, at_least_once=True) as publisher,
+    ):
         assert (await (await publisher.send(b"zero"))).offset == 0
         for name in cluster.names:
             cluster.pause(name)
@@ -73,7 +76,10 @@ async def test_unreachable_server_ends_all_calls_in_time(cluster):
         cluster.kill("s1")
         with within(DEFAULTS.retry_timeout + 1, "the subscription ends"), pytest.raises(lc.UnavailableError):
             await anext(messages)
-        with within(DEFAULTS.retry_timeout + 1, "the publisher gives up"), pytest.raises(lc.UnavailableError):
+        with (
+            within(DEFAULTS.publisher_retry_timeout + 1, "the publisher gives up"),
+            pytest.raises(lc.UnavailableError),
+        ):
             await (await publisher.send(b""))
         for call, seconds in (
             (client.metadata(), DEFAULTS.timeout),
@@ -107,7 +113,8 @@ async def test_calls_that_wait_for_a_connection_share_its_failure(cluster):
 
 @scenario
 async def test_publish_command_reports_a_message_without_ack_as_unknown(cluster):
-    await form_with_stream(cluster)
+    await form_quiet(cluster, size=1)
+    await create("s1", group="workers")  # its messages pass through NATS
     Path("lines").write_text("a\nb\n")
     options = publish_command.parser().parse_args(["--stream", STREAM, "--file", "lines"])
     cluster.nats_cluster.freeze(cluster.nats)

@@ -6,7 +6,7 @@ import pytest
 import trio
 from virtual_cluster.commands import command_names, run_command
 from virtual_cluster.round_trips import MANY, ROUND_TRIP, Script, compare
-from virtual_cluster.scenarios import holds_for_seed, scenario
+from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet
 from virtual_cluster.steps import STREAM, wait_healthy, within
 
@@ -17,7 +17,9 @@ VISITS_NONE = {
     **dict.fromkeys(
         ("context save", "context list", "context show", "context use", "context delete"), OFFLINE
     ),
-    **dict.fromkeys(("token create", "token list", "token revoke"), OFFLINE),
+    **dict.fromkeys(("token create", "token list", "token rotate", "token revoke"), SERVERS_ONLY),
+    **dict.fromkeys(("grant", "grants", "may"), SERVERS_ONLY),
+    **dict.fromkeys(("cluster init", "cluster add-host", "cluster renew"), OFFLINE),
     **dict.fromkeys(("import", "recover", "log dump", "log repair", "cheat", "completion"), OFFLINE),
     **dict.fromkeys(("append", "history", "explain", "stream publish-again", "queue drop"), ONE_PARTITION),
     **dict.fromkeys(("cluster upgrade finish", "cluster upgrade hold"), SERVERS_ONLY),
@@ -61,6 +63,8 @@ async def settle(script):
 
 async def write_files(script):
     Path("lines").write_text("x\n" * script.partitions)
+    stream = f"{{partitions: {script.partitions}, retention-max-age: 2h, queues: {{q: {{max-deliver: 3}}}}}}"
+    Path("cluster.yaml").write_text(f"streams: {{t: {stream}}}")
     Path("backup").unlink(missing_ok=True)
 
 
@@ -72,6 +76,8 @@ SCRIPTS = {
         write_files,
         "publish t --stream --file lines --partitioner round-robin --ack all",
         "stream edit t --retention-max-age 1h",
+        "apply -f cluster.yaml",
+        "export",
         "stream list",
         "stream info t",
         "stream readers t --publishers",
@@ -111,6 +117,7 @@ SCRIPTS = {
         reject_all_jobs,
         "queue list",
         "queue describe t --group q",
+        "queue edit t --group q --max-deliver 3",
         "queue dead t --group q",
         "queue pause t --group q",
         "queue resume t --group q",
@@ -171,7 +178,6 @@ def test_every_command_is_measured_or_visits_no_partitions():
 @pytest.mark.parametrize("layout", ["one-address", "far-servers"])
 @pytest.mark.parametrize("commands", SCRIPTS)
 @scenario
-@holds_for_seed(3, commands="transfer", layout="far-servers")
 async def test_a_hundred_partitions_take_few_more_round_trips_than_one(cluster, commands, layout):
     async def run(script):
         for line in SCRIPTS[commands]:

@@ -196,12 +196,13 @@ async def test_checkpoint_reports_an_outage_while_the_positions_have_no_usable_l
     await form_with_jobs(cluster, 1)
     await choose_leader(cluster, "s1", "__cursors")
     await stop(cluster, "s2")  # so that no majority can replace s1
-    async with (
-        cluster.client("s1") as client,
-        client.consumer("g", streams=[STREAM], start="earliest", auto_checkpoint=False) as consumer,
-    ):
-        await consumer.batch()
-        cluster.disks["s1"].fail()
-        with pytest.raises(UnavailableError, match="not partition leader") as outage:
-            await consumer.checkpoint()
-        assert outage.value.code is StatusCode.FAILED_PRECONDITION
+    with pytest.raises(UnavailableError, match="not partition leader"):  # leaving cannot store them either
+        async with (
+            cluster.client("s1") as client,
+            client.consumer("g", streams=[STREAM], start="earliest", auto_checkpoint=False) as consumer,
+        ):
+            await consumer.batch()
+            cluster.disks["s1"].fail()
+            with pytest.raises(UnavailableError, match="not partition leader") as outage:
+                await consumer.checkpoint()
+            assert outage.value.code is StatusCode.UNAVAILABLE

@@ -227,7 +227,7 @@ BUGS = {
     "follower": Bug("replication", "replication.fetcher.ReplicaFetcher._handle", Features.publish, servers=3),
     "standby": Bug(
         "standby",
-        "partitions.leadership.standby_coordinator.StandbyCoordinator._attend_leader",
+        "partitions.intake.standby_coordinator.StandbyCoordinator._attend_leader",
         Features.listen,
         servers=3,
     ),

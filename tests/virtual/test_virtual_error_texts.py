@@ -199,8 +199,8 @@ async def survive_faults(expect, cluster, client, leader, other):
     for name in cluster.names:
         cluster.lose_nats(name)
     await trio.sleep(1)
-    await expect("NATS_UNAVAILABLE", call(other, "Publish", metadata=DEADLINE, stream="t0"))
-    await expect("NATS_UNAVAILABLE", client.publish("t0", b"v", timeout=2))
+    await expect("NATS_UNAVAILABLE", call(other, "PublishToSubject", metadata=DEADLINE, subject="t0"))
+    await expect("NATS_UNAVAILABLE", client.publish_to_subject("t0", b"v", timeout=2))
     cluster.network.heal()
     await wait_healthy(cluster)
 

@@ -151,7 +151,7 @@ async def test_live_messages_overtake_backlogs_on_their_connection(cluster, wind
 
 @pytest.mark.parametrize("window", ["adaptive", "unlimited"])
 @scenario
-@holds_for_seed(2, window="adaptive")
+@holds_for_seed(3, window="adaptive")
 async def test_live_messages_overtake_a_backlog_again_after_the_link_has_become_narrow(cluster, window):
     round_trip, rate = 0.03, 2 * MIB
     await form_with_backlog(cluster, 48 * MIB)
@@ -176,7 +176,6 @@ async def test_live_messages_overtake_a_backlog_again_after_the_link_has_become_
 
 @pytest.mark.parametrize(("round_trip", "mebibytes"), [("0.03", "2"), ("0.1", "4")])
 @scenario
-@holds_for_seed(4, round_trip="0.03")
 async def test_reader_and_publisher_of_one_client_get_most_of_the_link(cluster, round_trip, mebibytes):
     rate, routes = int(mebibytes) * MIB, [("s1", "client"), ("client", "s1")]
     await form_with_backlog(cluster, 11 * rate)

@@ -178,7 +178,7 @@ async def commit_until(call, last):
 async def test_burst_beyond_the_window_wakes_no_task(cluster):
     async with replicated_stream(cluster), member_with_a_full_window(cluster) as (call, response):
         trio.lowlevel.add_instrument(counter := CallStepCounter())
-        counter.NAMES = ("MemberLoop._own",)  # the task of a partition
+        counter.NAMES = ("ConsumeCall._own",)  # the task of a partition
         for first in range(7, 47, 2):
             await publish(2)
             await trio.sleep(0.01)

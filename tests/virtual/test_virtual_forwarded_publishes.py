@@ -1,10 +1,11 @@
 """Publishing through a server that does not lead: each request is answered, and stored once and in order."""
 
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 import pytest
 import trio
-from batch_calls import BY_KEY, results
+from batch_calls import BY_KEY, SPREAD, results
 from virtual_cluster.calls import all_messages, all_values, create, isr, poll_for, refused, rpc, send
 from virtual_cluster.disk import LOGS
 from virtual_cluster.nats_client import nats_subscriber
@@ -137,29 +138,37 @@ def to_either_twin(chosen_values):
 
 @pytest.mark.parametrize("nats", ["one", "three"])
 @scenario
-async def test_streams_with_identical_subjects_store_messages_in_the_same_order(cluster, nats):
+async def test_twins_store_each_message_once_in_the_order_of_its_stream(cluster, nats):
+    async def sorted_values(stream):
+        return sorted(await all_values("s3", stream), key=int)
+
     await prepare_twins(cluster, nats)
-    for request in to_either_twin(values(0, 1)):
+    unary, *pipelined = (to_either_twin(values(index, index + 1)) for index in range(4))
+    for request in unary:
         await send(world.choices.choice(cluster.names), **request)
     async with trio.open_nursery() as publishers:
-        for index in 1, 2, 3:
-            publishers.start_soon(pipeline, to_either_twin(values(index, index + 1)))
-    await trio.sleep(0.1)
-    stored = await all_values("s3")
-    assert await all_values("s3", "twin") == stored and stored[:SIZE] == values(0, 1)
-    for sent in values(1, 2), values(2, 3), values(3, 4):
-        assert [each for each in stored if each in sent] == sent
+        for requests in pipelined:
+            publishers.start_soon(pipeline, requests)
+    for stream in STREAM, "twin":
+        await poll_for(values(0, 4), partial(sorted_values, stream))
+    logs = [await all_values("s3", stream) for stream in (STREAM, "twin")]
+    for stream in STREAM, "twin":
+        sent = [[each["value"] for each in some if each["stream"] == stream] for some in (unary, *pipelined)]
+        first, second = ([each for each in log if any(each in some for some in sent)] for log in logs)
+        assert first == second
+        for some in sent:
+            assert [each for each in first if each in some] == some
 
 
 @scenario
-async def test_stream_without_a_leader_delays_its_twin_only_once(cluster):
+async def test_stream_without_a_leader_does_not_delay_its_twin(cluster):
     await prepare(cluster, "s2")
     await create("s1", "twin", subject=STREAM, replicationFactor=3)
     await send("s3", b"first")
     cluster.kill("s2")
     await trio.sleep(5)
     async with open_call("s3", "PublishAsync", stream=STREAM, ackPolicy="NONE") as call:
-        with within(2, "the twin acks"):
+        with within(0.5, "the twin acks"):
             for value in values(0, 1):
                 await call.send(stream=STREAM, ackPolicy="NONE")
                 await send("s3", value, "twin")
@@ -274,11 +283,12 @@ async def test_temporary_refusal_ends_a_numbered_call_without_a_response(cluster
     assert await all_values("s2") == values(0, 3)
 
 
-@pytest.mark.parametrize("growth", [0, 1, 2])
+@pytest.mark.parametrize(("growth", "spreads"), [(0, False), (1, False), (2, False), (2, True)])
 @scenario
-async def test_resent_batches_keep_their_places_although_partitions_were_added(cluster, growth):
+async def test_resent_batches_keep_their_places_although_partitions_were_added(cluster, growth, spreads):
     async def publish(call, index):
-        await call.send(**batch(index, 7))
+        keyless = {"partition": SPREAD, "messages": [{"value": each} for each in values(index, index + 1)]}
+        await call.send(**batch(index, 7) | (keyless if spreads else {}))
         response = await call.receive()
         assert not response.refusals
         return list(zip(response.partitions, response.offsets, strict=True))

@@ -45,6 +45,50 @@ async def test_overdue_member_loses_the_partition_and_its_commit_is_refused(clus
 
 
 @scenario
+async def test_member_keeps_its_batch_and_a_pending_handover_when_its_server_dies(cluster):
+    await form(cluster)
+    events = []
+    callbacks = {name: lambda *_, name=name: events.append(name) for name in ("on_revoke", "on_lost")}
+    async with cluster.client("s2") as client, member(client, **callbacks) as first:
+        assert len(await first.batch(2 * COUNT, 5)) == 2 * COUNT
+        async with cluster.client("s1") as other, member(other) as second:
+            await trio.sleep(1)
+            cluster.kill("s2")
+            await trio.sleep(30)
+            assert not second.assignments
+            assert await first.batch(timeout=5) == await second.batch(timeout=1) == []
+            assert second.assignments and events == ["on_revoke"]
+
+
+@scenario
+async def test_member_reads_a_pattern_and_learns_of_a_lost_partition(cluster):
+    await form(cluster)
+    lost = []
+    options = {"streams": [STREAM + "*"], "handover_timeout": 3, "on_lost": lambda *key: lost.append(key)}
+    async with cluster.client() as client, client.consumer("g", **options) as first:
+        batch = await first.batch(2 * COUNT, 5)
+        async with member(client) as second:
+            (message,) = await second.batch(1)
+            with pytest.raises(RpcError, match="no longer owns"):
+                await first.checkpoint(next(each for each in batch if each.partition == message.partition))
+            await client.create_stream(STREAM + "2")
+            await client.publish(STREAM + "2", b"new")
+            assert [each.value for each in await first.batch()] == [b"new"]
+            assert lost == [(STREAM, message.partition)]
+
+
+@scenario
+async def test_messages_of_a_lost_partition_that_are_given_back_are_not_skipped(cluster):
+    await form(cluster)
+    async with cluster.client() as client, member(client, handover_timeout=3) as first:
+        batch = await first.batch(2 * COUNT, 5)
+        async with member(client) as second:
+            (message,) = await second.batch(1)
+        first._retry_later([each for each in batch if each.partition == message.partition][5], 1)
+        assert (await first.batch())[0].offset == 5
+
+
+@scenario
 async def test_program_supplies_starts_and_commits_when_it_loses_a_partition(cluster):
     async def on_revoke(stream, partition):
         assert await positions(client) == [14, 14]
@@ -165,3 +209,5 @@ async def test_start_beyond_the_end_is_an_error(cluster):
         with pytest.raises(RpcError, match=f"continues at offset {COUNT}") as refused:
             await first.batch()
         assert refused.value.code is StatusCode.OUT_OF_RANGE
+        async with member(client) as second:  # the first stays in its block
+            await until(lambda: second.assignments == {STREAM: (0, 1)})

@@ -20,13 +20,11 @@ from virtual_cluster.world import world
 
 from liftbridge.proto import api_pb2
 
-SIZE = 150  # of a batch; three in a second make the subject busy
-CRASHES = ("kill", "power-loss")
-ORDERLY = ("none", "none", "transfer", "stop", "slow-subscriber", *CRASHES)
+SIZE = 150  # of a batch; one in a second makes the subject busy
+ORDERLY = ("none", "none", "transfer", "stop", "slow-subscriber", "kill", "power-loss")
 # A leader that is cut off sends its unconfirmed copies later, after those of its successor.
 DISORDERLY = ("pause", "cut-from-servers", "full-disk", "nats-refused", "nats-silent", "nats-forgotten")
 NATS_FAULTS = ("nats-server-frozen", "nats-server-killed", "nats-machine-dies")
-HOLD_SECONDS = 0.15  # with the trace
 
 
 class Producer:
@@ -93,7 +91,7 @@ async def listening(cluster):
 
 
 async def stall(cluster, server):
-    """Let a slow subscriber of all streams stall a server, which usually paces its streams for a minute."""
+    """Let a slow subscriber of all streams stall the connection of a server."""
     await create("s1", "flood")
     await reassign("s1", [server], "flood")
     await wait_moved("s1")
@@ -107,12 +105,11 @@ async def stall(cluster, server):
 
 
 async def cause(cluster, fault):
-    """Cause a fault, mostly of the leader, and end it. Return when it began."""
+    """Cause a fault, mostly of the leader, and end it."""
     victim = (await described("s1")).leader
     victim = world.choices.choice((victim, victim, *cluster.names))
     await trio.sleep(world.choices.choice((0, 0.05, 0.3, 2)))
     world.log(f"fault {fault} of {victim}")
-    began = world.now()
     if fault == "transfer":
         async with cluster.client() as client:
             await elect(client, victim)
@@ -123,19 +120,15 @@ async def cause(cluster, fault):
         await let_time_pass()
         FAULTS[fault].end(cluster, victim)
         await wait_healthy(cluster)
-    return began
 
 
 async def visit(cluster, producer, fault):
     await trio.sleep(world.choices.uniform(0, 0.4))
     async with listening(cluster) as received:
         first = len(producer.sent_at)
-        began = await cause(cluster, fault)
+        await cause(cluster, fault)
         end = len(producer.sent_at) + 2
         await producer.wait_acked(end)
-        # A leader that crashes loses what it holds, before the first trace has shown it a new subscriber.
-        if fault in CRASHES and 0 <= began - producer.sent_at[first] < HOLD_SECONDS:
-            first = sum(sent_at <= began for sent_at in producer.sent_at)
         expected = list(range(SIZE * first, SIZE * end))
         with within(30, f"the subscriber gets the messages {expected[0]} to {expected[-1]}"):
             await until(lambda: set(expected) <= set(received))

@@ -7,10 +7,12 @@ from virtual_cluster.raw_rpc import CallEndedError, call
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import (
     STREAM,
+    elect,
     leader_of,
     leaderships,
     numbers,
     prepare,
+    publish,
     publish_until_acked,
     read_all,
     until,
@@ -42,6 +44,22 @@ async def test_leader_without_nats_hands_over(cluster, leader, how):
         assert await has_moved()
         assert not leaderships(since=moved + 1)
     assert sorted(set(await read_all(cluster))) == numbers(1, 11)
+
+
+@scenario
+async def test_leader_without_nats_keeps_the_partitions_that_do_not_use_it(cluster):
+    await cluster.form()
+    leader = await prepare(cluster, nats_copies=False)
+    async with cluster.client() as client:
+        await client.create_stream("recording", "events", nats_copies=False)
+        await elect(client, leader, "recording")
+        began = world.now()
+        cluster.lose_nats(leader)
+        await trio.sleep(20)
+        assert await leader_of(client, "recording") not in (leader, "")
+        with within(1, "the message is acked"):
+            await publish(client, [11])
+    assert not leaderships(since=began), leaderships(since=began)
 
 
 @pytest.mark.parametrize("phase", ["0", "0.5", "1", "1.5"])
@@ -100,7 +118,7 @@ async def test_nothing_moves_if_no_replica_has_nats(cluster, how):
     cluster.network.heal()
     await wait_healthy(cluster)
     async with cluster.client() as client:
-        with within(5, "acks resume"):
+        with within(1, "the message is acked"):
             await publish_until_acked(client, 11)
     assert not leaderships(since=began), leaderships(since=began)
 
@@ -131,7 +149,7 @@ async def test_grpc_health_agrees_with_readiness(cluster, lost):
 
 @pytest.mark.parametrize("lost", ["nats", "majority-and-nats"])
 @scenario
-async def test_publishers_get_an_error_at_a_server_whose_nats_is_silent(cluster, lost):
+async def test_publishers_to_subjects_get_an_error_at_a_server_whose_nats_is_silent(cluster, lost):
     await cluster.form()
     name = cluster.others(await prepare(cluster))[0]
     if "majority" in lost:
@@ -140,7 +158,7 @@ async def test_publishers_get_an_error_at_a_server_whose_nats_is_silent(cluster,
         cluster.lose_nats(name, "silent")
     await trio.sleep(10)
     with within(1, "the call fails"), pytest.raises(CallEndedError, match="no connection to NATS"):
-        await call(name, "Publish", metadata={"grpc-timeout": "5S"}, stream=STREAM, value=b"11")
+        await call(name, "PublishToSubject", metadata={"grpc-timeout": "5S"}, subject=STREAM, value=b"11")
 
 
 @scenario

@@ -132,7 +132,11 @@ async def test_round_robin_goes_on_without_an_offline_partition(cluster, fault, 
                 for future in futures:
                     if future.partition != offline:
                         await future
-            with within(40, "the stranded messages fail"), pytest.raises(lc.RpcError, match="nobody leads"):
+            limit = lc.Options().publisher_retry_timeout + 10
+            with (
+                within(limit, "the stranded messages fail"),
+                pytest.raises(lc.RpcError, match="nobody leads"),
+            ):
                 await publisher.flush()
             (cluster.start if fault == "kill" else cluster.resume)("s3")
             await wait_healthy(cluster)

@@ -29,6 +29,7 @@ from virtual_cluster.steps import STREAM, numbers, read_all, within
 from virtual_cluster.workers import worker_at
 from virtual_cluster.world import world
 
+from liftbridge.admin.token_updates import change_token_file
 from liftbridge.client import AckPolicy, StatusCode
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import token_file
@@ -68,7 +69,7 @@ async def form_with_users(cluster, quotas, count):
     directory.mkdir(exist_ok=True)
     (directory / "model").write_text(MODEL)
     (directory / "policy").write_text("".join(f"p, {user.name}, *, *\n" for user in users))
-    token_file.change(directory / "tokens", lambda _: tuple(user.entry for user in users))
+    change_token_file(directory / "tokens", lambda _: tuple(user.entry for user in users))
     files = {f"tls.client.authz.{name}": directory / name for name in ("model", "policy", "tokens")}
     await cluster.form(quotas | files | {"tls.client.authz.enabled": True}, size=1)
     return users

@@ -4,6 +4,7 @@ import itertools
 
 import pytest
 from virtual_cluster.calls import create, poll, rpc, send, send_all, subscription
+from virtual_cluster.disk import LOGS
 from virtual_cluster.nats_client import nats_subscriber
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet, log_of, start, stop, wait_log
@@ -58,21 +59,20 @@ async def events(count):
     return found
 
 
-async def form_and_lose_nats(cluster):
+async def form_with_failing_logs(cluster):
     """Return the only event, which is the creation of the activity stream."""
     await form_quiet(cluster, {"activity.stream.enabled": True}, size=1)
     (first,) = await events(1)
     assert first == created(first.id, ACTIVITY)
     await poll((cluster.directories["s1"] / "metadata" / "activity").exists)
-    cluster.lose_nats("s1")
-    await wait_log("s1", "no NATS yet")
+    cluster.disks["s1"].fail(only=LOGS)
     return first
 
 
 @pytest.mark.parametrize("server", ["runs", "stops", "is killed"])
 @scenario
-async def test_events_during_an_outage_of_nats_are_published_later(cluster, server):
-    expected = [first := await form_and_lose_nats(cluster)]
+async def test_events_that_cannot_be_stored_are_published_later(cluster, server):
+    expected = [first := await form_with_failing_logs(cluster)]
     for index, stream in enumerate("abc", first.id + 1):
         await create("s1", stream)
         expected.append(created(index, stream))
@@ -81,8 +81,10 @@ async def test_events_during_an_outage_of_nats_are_published_later(cluster, serv
         await stop(cluster, "s1")
     elif server == "is killed":
         cluster.kill("s1")
-    cluster.network.heal()
-    if server != "runs":
+    cluster.disks["s1"].repair()
+    if server == "runs":
+        await wait_log("s1", f"{ACTIVITY}/0 works again")
+    else:
         await start(cluster, "s1")
     assert await events(len(expected)) == expected
 
@@ -107,12 +109,13 @@ async def test_each_join_of_a_batch_has_one_event_across_a_crash(cluster, seen):
 
 @scenario
 async def test_old_unpublished_events_are_read_from_the_journal(cluster):
-    expected = [first := await form_and_lose_nats(cluster)]
+    expected = [first := await form_with_failing_logs(cluster)]
     indexes = itertools.count(first.id + 1)
     while len(expected) < MAX_WAITING + 10:
         await create("s1")
         await rpc("s1", "DeleteStream", name=STREAM)
         expected += [created(next(indexes), STREAM), deleted(next(indexes), STREAM)]
-    cluster.network.heal()
+    cluster.disks["s1"].repair()
+    await wait_log("s1", f"{ACTIVITY}/0 works again")
     assert await events(len(expected)) == expected
     assert "lacks the operations" not in log_of("s1")

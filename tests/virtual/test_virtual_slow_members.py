@@ -10,7 +10,7 @@ from virtual_cluster.servers import leader, log_of, running
 from virtual_cluster.small_group import COUNT, consume, end_of, form, member, next_of, positions
 from virtual_cluster.steps import STREAM, move, until, within
 
-from liftbridge.client import LiftbridgeError, Reason, RpcError, StatusCode
+from liftbridge.client import LiftbridgeError, StatusCode
 from liftbridge.proto.api_pb2 import ConsumeResponse
 
 
@@ -216,14 +216,6 @@ async def test_long_handler_is_only_reported_by_default(cluster):
             await trio.sleep(320)
             assert log_of("client").count("set Options.blocked_timeout") == 1
             assert consumer.assignments
-
-
-@scenario
-async def test_server_that_denies_being_the_coordinator_removes_nobody(cluster):
-    await form(cluster)
-    async with cluster.client() as client, member(client) as consumer:
-        await consumer._driver.membership.diagnose(RpcError.of(Reason.NOT_COORDINATOR, "ask another server"))
-        assert consumer.assignments == {STREAM: (0, 1)}
 
 
 @scenario

@@ -1,4 +1,4 @@
-"""A slow NATS subscriber holds back only the streams that it reads, and the status names them."""
+"""A slow NATS subscriber delays the copies of the streams that it reads, and little else."""
 
 import math
 import re
@@ -7,22 +7,23 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 from virtual_cluster import raw_rpc, servers
-from virtual_cluster.calls import all_values, create, described, rpc, send, status, subscription
+from virtual_cluster.calls import all_values, create, described, rpc, send, status
 from virtual_cluster.nats_client import nats_subscriber
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.steps import until, wait_healthy, within
+from virtual_cluster.steps import STREAM, until, wait_healthy, within
 from virtual_cluster.world import world
 
-from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.partitions.copies.report import BEHIND_SECONDS
+from liftbridge.broker.partitions.intake.acks import MAX_WAITING_BYTES, MAX_WINDOW
 from liftbridge.client import AckPolicy
-from liftbridge.net.nats.backlog import HELD_BACK_SECONDS
 from liftbridge.proto import api_pb2
 
-CAUSE = "nats_slow_subscriber"
+CAUSE = "nats_copies_behind"
 BULK_RATE = 12e6  # bytes per second; a stalled connection carries 6.5 MB/s
 VALUE_BYTES = 20_000
-# What the others may wait: for a few turns, and once for what is queued when the stall begins.
-LIVE_SECONDS, FIRST_SECONDS = 0.06, 0.4
+# What the others may wait: for two rounds, each of at most twice the window's horizon of 25 ms, and once for
+# the window that is in flight when the stall begins.
+LIVE_SECONDS, FIRST_SECONDS = 0.1, 0.4
 SETTLING_SECONDS, MEASURED_SECONDS = 1.0, 1.0
 
 
@@ -41,13 +42,6 @@ async def form(cluster, size, *streams, has_cursors=False, **settings):
 
 async def problems():
     return [problem for broker in (await status("s1")).brokers for problem in broker.problems]
-
-
-async def held_back():
-    """Return the streams that the status names, which must report nothing else."""
-    found = await problems()
-    assert {problem.cause for problem in found} <= {CAUSE}, found
-    return {name for problem in found for name in re.findall(r"'(\w+)'", problem.reason)}
 
 
 class LiveTraffic:
@@ -183,25 +177,47 @@ async def running(*loads):
         tasks.cancel_scope.cancel()
 
 
-async def check_status_clears(cluster):
-    cluster.nats_cluster.remove_slow_subscribers()
-    await trio.sleep(HELD_BACK_SECONDS + 1)
-    assert await problems() == []
-
-
-@pytest.mark.parametrize(("size", "route"), [("1", "lane"), ("3", "lane"), ("1", "nats")])
+@pytest.mark.parametrize("size", ["1", "3"])
 @scenario
-async def test_slow_subscriber_holds_back_only_its_stream(cluster, size, route):
-    await form(cluster, int(size), "logs", **({"group": "balanced"} if route == "nats" else {}))
+async def test_slow_subscriber_delays_only_the_copies_of_its_stream(cluster, size):
+    await form(cluster, int(size), "logs")
     live, logs = LiveTraffic(cluster), Bulk(cluster, "logs")
     async with running(live, logs):
         cluster.nats_cluster.add_slow_subscriber("logs")
         await live.check()
-        assert await held_back() == {"logs"}
-        assert ("stream edit logs --no-nats-copies" in (await problems())[0].advice) == (route == "lane")
+        assert logs.sent * VALUE_BYTES > 0.9 * BULK_RATE * (SETTLING_SECONDS + MEASURED_SECONDS)
         assert len(logs.received) * VALUE_BYTES > 5e6 * (SETTLING_SECONDS + MEASURED_SECONDS)
         await logs.finish()
-    await check_status_clears(cluster)
+
+
+@scenario
+async def test_stall_of_a_full_window_without_an_echo_does_not_cost_the_leadership(cluster):
+    await servers.form_quiet(cluster, {"streams.sync.policy": "never"})
+    await servers.create_on(cluster, *cluster.names)
+    cluster.network.delay("s1", [cluster.nats], 0.05)  # so that the window grows
+    async with running(bulk := Bulk(cluster, STREAM, value_bytes=4000, in_flight=2000)):
+        await trio.sleep(1.5)
+        cluster.nats_cluster.add_slow_subscriber(STREAM)
+        await trio.sleep(1)
+        await bulk.finish()
+    (returned,) = re.findall(r"^liftbridge_copies_returned_total (\S+)$", cluster.metrics("s1"), re.MULTILINE)
+    assert float(returned) < bulk.sent / 2
+    assert await servers.leader(cluster) == "s1" and await problems() == []
+
+
+@scenario
+async def test_status_names_the_partition_whose_copies_are_late(cluster):
+    await form(cluster, 1, "logs")
+    cluster.network.link("s1", [cluster.nats], 0.001, 200e3)
+    async with running(logs := Bulk(cluster, "logs", 4e6)):
+        await trio.sleep(0.6)
+        await logs.stop_publishing()
+        await trio.sleep(BEHIND_SECONDS)
+        (problem,) = await problems()
+        assert problem.cause == CAUSE and "messages of logs/0, the oldest" in problem.reason
+        await logs.finish()
+    await trio.sleep(1)
+    assert await problems() == []
 
 
 @scenario
@@ -211,55 +227,22 @@ async def test_slow_subscriber_does_not_hold_back_cursors_and_queues(cluster):
     async with running(live, logs):
         cluster.nats_cluster.add_slow_subscriber("logs")
         await live.check()
-        assert await held_back() == {"logs"}
 
 
 @scenario
-async def test_only_the_first_of_repeated_stalls_delays_the_others(cluster):
-    """NATS disconnects the subscriber before the queue of the first stall is gone, and it comes back."""
-    await form(cluster, 1, "logs")
-    live = LiveTraffic(cluster)
-
-    async def stall():
-        """Return how long a live message has waited."""
-        async with running(logs := Bulk(cluster, "logs", 50e6, in_flight=400)):
-            cluster.nats_cluster.freeze(cluster.nats)  # lets the queue grow as behind a very fast publisher
-            await trio.sleep(0.2)
-            cluster.nats_cluster.add_slow_subscriber("logs")
-            cluster.nats_cluster.repair(cluster.nats)
-            began = world.now()
-            await trio.sleep(0.7)
-            cluster.nats_cluster.remove_slow_subscribers()
-            await logs.finish()
-        return live.longest(began)
-
-    async with running(live):
-        assert await stall() > FIRST_SECONDS
-        assert await held_back() == set()
-        await trio.sleep(3)
-        assert await stall() < FIRST_SECONDS
-        assert await held_back() == {"logs"}
-
-
-@scenario
-async def test_busy_stream_with_a_fast_subscriber_keeps_its_rate(cluster):
+async def test_busy_stream_with_a_fast_subscriber_gets_its_share(cluster):
     await form(cluster, 1, "logs", "video")
-    logs, video = Bulk(cluster, "logs"), Bulk(cluster, "video", 15e6)
+    logs, video = Bulk(cluster, "logs"), Bulk(cluster, "video", 5e6)
     async with running(logs, video):
         cluster.nats_cluster.add_slow_subscriber("logs")
-        await trio.sleep(SETTLING_SECONDS)
-        before = len(video.received)
-        await trio.sleep(0.5)
-        assert (len(video.received) - before) * VALUE_BYTES > 0.9 * 15e6 * 0.5
-        assert video.sent - len(video.received) < LIVE_SECONDS * 15e6 / VALUE_BYTES
-        assert await held_back() == {"logs"}
+        await trio.sleep(SETTLING_SECONDS + MEASURED_SECONDS)
+        assert video.sent - len(video.received) < LIVE_SECONDS * 5e6 / VALUE_BYTES
         await video.finish()
         await logs.finish()
 
 
 @scenario
 async def test_busy_stream_without_subscribers_is_not_limited_by_nats(cluster):
-    """Its first parts wait for their turns, because no trace has shown yet that nobody listens."""
     await form(cluster, 1, "logs", "video")
     cluster.network.link("s1", [cluster.nats], 0.001, 10e6)
     video = Bulk(cluster, "video", 20e6, subject="nothing")
@@ -291,28 +274,8 @@ async def test_unacked_messages_to_different_subjects_keep_their_order_in_a_stre
     assert list(map(int, await all_values("s1", "both"))) == list(range(40))
 
 
-@pytest.mark.parametrize("request_kind", ["subscribe", "pause"])
 @scenario
-async def test_request_does_not_overtake_messages_that_wait_for_their_turn(cluster, request_kind):
-    await form(cluster, 1, "logs")
-    async with running(logs := Bulk(cluster, "logs")):
-        cluster.nats_cluster.add_slow_subscriber("logs")
-        await trio.sleep(SETTLING_SECONDS)
-        logs.begin_stopping()
-        await trio.sleep(0.1)
-        assert (await described("s1", "logs")).newestOffset < logs.sent - 50
-        if request_kind == "subscribe":
-            last = logs.sent - 1  # an offset beyond the end would start at the end
-            async with subscription("s1", "logs", startPosition="OFFSET", startOffset=last) as call:
-                assert (await call.receive()).offset == last
-        else:
-            await rpc("s1", "PauseStream", name="logs")
-        await logs.finish()
-        assert (await described("s1", "logs")).paused == (request_kind == "pause")
-
-
-@scenario
-async def test_slow_subscriber_of_a_wildcard_holds_back_the_streams_that_match(cluster):
+async def test_slow_subscriber_of_a_wildcard_delays_only_the_streams_that_match(cluster):
     names = [f"logs{number}" for number in range(6)]
     await form(cluster, 1)
     for name in names:
@@ -321,13 +284,12 @@ async def test_slow_subscriber_of_a_wildcard_holds_back_the_streams_that_match(c
     async with running(live, *loads):
         cluster.nats_cluster.add_slow_subscriber("logs.>")
         await live.check()
-        assert await held_back() == set(names)
         for load in loads:
             await load.finish()
 
 
 @scenario
-async def test_publisher_that_does_not_read_its_acks_holds_back_only_its_stream(cluster):
+async def test_publisher_that_does_not_read_its_acks_delays_only_its_stream(cluster):
     await form(cluster, 1, "logs")
     # An ack repeats the correlation id, so that few messages fill the connection.
     message = api_pb2.Message(value=b"log", ackInbox="logs-inbox", correlationId="c" * 1000)
@@ -343,52 +305,96 @@ async def test_publisher_that_does_not_read_its_acks_holds_back_only_its_stream(
     async with running(live, Flood()):
         cluster.nats_cluster.add_slow_subscriber("logs-inbox")
         await live.check()
-        assert await held_back() == {"logs"}
-        assert "dropped" not in (await problems())[0].reason
+        (problem,) = await problems()
+        assert problem.cause == "nats_slow_subscriber" and problem.reason.endswith("'logs' are late")
         full = world.now()
         await trio.sleep(1.5)
         assert "some were dropped" in (await problems())[0].reason
         assert live.longest(full) < LIVE_SECONDS
-    await check_status_clears(cluster)
+    with within(10, "the backlog is sent"):
+        while await problems():
+            await trio.sleep(0.5)
 
 
-@pytest.mark.parametrize("event", ["lost-connection", "no-copies", "stop"])
 @scenario
-async def test_messages_that_wait_for_their_turn_survive(cluster, event):
+async def test_late_acks_of_several_streams_share_one_limit_and_keep_their_order(cluster):
+    await form(cluster, 1, "a", "b")
+    message = api_pb2.Message(value=b"log", ackInbox="inbox", correlationId="c" * 10_000)
+    offsets = {"a": [], "b": []}
+
+    async def receive(acks):
+        while True:
+            ack = api_pb2.Ack.FromString(await acks.receive())
+            offsets[ack.stream].append(ack.offset)
+
+    async with nats_subscriber(cluster, "inbox") as acks, trio.open_nursery() as tasks:
+        tasks.start_soon(receive, acks)
+        cluster.nats_cluster.add_slow_subscriber("inbox")
+        for _ in range(100):
+            await acks.publish("a", message, repeated=20)
+            await acks.publish("b", message, repeated=30)
+            await trio.sleep(0.005)
+        received = sum(map(len, offsets.values()))
+        await trio.sleep(5)
+        tasks.cancel_scope.cancel()
+    late_bytes = (sum(map(len, offsets.values())) - received) * 10_000
+    assert 0.9 * MAX_WAITING_BYTES < late_bytes < MAX_WAITING_BYTES + MAX_WINDOW
+    assert all(each == sorted(set(each)) for each in offsets.values())
+
+
+@scenario
+async def test_acks_keep_up_with_a_distant_nats_server(cluster):
+    await form(cluster, 1, "logs")
+    cluster.network.delay("s1", [cluster.nats], 0.05)
+    message = api_pb2.Message(value=b"log", ackInbox="logs-inbox", correlationId="c" * 1000)
+    bursts, burst, offsets = 200, 100, []
+
+    async def receive(acks):
+        while True:
+            offsets.append(api_pb2.Ack.FromString(await acks.receive()).offset)
+
+    async with nats_subscriber(cluster, "logs-inbox") as acks, trio.open_nursery() as tasks:
+        tasks.start_soon(receive, acks)
+        for _ in range(bursts):
+            await acks.publish("logs", message, repeated=burst)
+            await trio.sleep(burst * 1000 / BULK_RATE)
+        await trio.sleep(0.3)
+        tasks.cancel_scope.cancel()
+    assert offsets == list(range(bursts * burst))
+
+
+@pytest.mark.parametrize("event", ["lost-connection", "no-copies", "stop", "pause"])
+@scenario
+async def test_backlog_of_copies_survives(cluster, event):
     await form(cluster, 1, "logs")
     logs = Bulk(cluster, "logs")
     async with running(logs):
         cluster.nats_cluster.add_slow_subscriber("logs")
         await trio.sleep(SETTLING_SECONDS)
-        assert await held_back() == {"logs"}
+        assert len(logs.received) < logs.sent - 100
         if event == "no-copies":
             await rpc("s1", "EditStream", stream="logs", settings={"nats_copies": False})
             await logs.stop_publishing()
             assert logs.received == list(range(len(logs.received)))
-        else:
-            if event == "stop":
-                await servers.restart(cluster, "s1")
-            else:
-                cluster.network.refuse("s1", cluster.nats)
-                cluster.network.heal("s1")
+        elif event == "lost-connection":
+            cluster.network.refuse("s1", cluster.nats)
+            cluster.network.heal("s1")
             await logs.stop()
             assert list(dict.fromkeys(logs.received)) == list(range(logs.sent))
+        else:
+            await logs.stop_publishing()
+            await (
+                servers.restart(cluster, "s1") if event == "stop" else rpc("s1", "PauseStream", name="logs")
+            )
+            await logs.finish()
         assert (await described("s1", "logs")).newestOffset == logs.sent - 1
 
 
-@pytest.mark.parametrize("trouble", ["distant", "frozen"])
 @scenario
-async def test_nats_server_that_is_late_for_all_connections_is_not_paced(cluster, trouble):
+async def test_copies_keep_up_with_a_distant_nats_server(cluster):
     await form(cluster, 1, "logs")
-    logs = Bulk(cluster, "logs")
-    async with running(logs):
-        if trouble == "distant":
-            cluster.network.delay("s1", [cluster.nats], 0.05)
-        else:
-            cluster.nats_cluster.freeze(cluster.nats)
-        await trio.sleep(0.5)
-        cluster.nats_cluster.repair(cluster.nats)
-        await trio.sleep(0.2)
-        with cluster.inside("s1") as services:
-            assert not services[ConnectionService].publishes.pacer.is_active
+    cluster.network.delay("s1", [cluster.nats], 0.05)
+    async with running(logs := Bulk(cluster, "logs", 5e6)):
+        await trio.sleep(3)
+        assert logs.sent - len(logs.received) < 0.4 * 5e6 / VALUE_BYTES
         await logs.finish()

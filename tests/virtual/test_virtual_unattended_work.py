@@ -143,6 +143,20 @@ async def test_group_with_lag_and_no_member_is_named(cluster):
 
 
 @scenario
+async def test_group_that_has_just_caught_up_is_not_named(cluster):
+    await form_quiet(cluster, CURSORS, size=1)
+    async with cluster.client() as client:
+        await read_one(client)
+        await client.publish(STREAM, b"unread")
+        await trio.sleep(OBSERVED)
+        assert await unattended(client) == [("no_member", 1)]
+        async with client.consumer("g", "one", streams=[STREAM]) as consumer:
+            await consumer.batch(1)
+            await consumer.checkpoint()
+        assert await unattended(client) == []
+
+
+@scenario
 async def test_deleted_group_is_no_longer_named_by_any_server(cluster):
     await form_quiet(cluster, CURSORS)
     async with cluster.client() as client:

@@ -37,6 +37,7 @@ async def write_backup_file(
     *,
     deletions: bool,
     plain_text: bool = False,
+    access: bytes = b"",
 ) -> tuple[StreamExporter, Path]:
     """Back up streams to a regular file, and return the finished exporter and the file's final path.
 
@@ -53,7 +54,13 @@ async def write_backup_file(
             async with open_tasks() as tasks:
                 tasks.start_soon(_keep_syncing, file)
                 backup = await write_backup(
-                    client, file, names, reporter, _block_checker(file, unfinished), plain_text=plain_text
+                    client,
+                    file,
+                    names,
+                    reporter,
+                    _block_checker(file, unfinished),
+                    plain_text=plain_text,
+                    access=access,
                 )
                 tasks.cancel_scope.cancel()
             await trio.to_thread.run_sync(sync_file, file.fileno())
@@ -75,6 +82,7 @@ async def write_backup(
     after_block: Callable[[], None] = lambda: None,
     *,
     plain_text: bool = False,
+    access: bytes = b"",
 ) -> StreamExporter:
     """Write a backup of the named streams to an open file. `after_block` is called in a worker thread."""
     from liftbridge.backup.export import StreamExporter
@@ -89,7 +97,12 @@ async def write_backup(
         after_block()
 
     backup = StreamExporter(
-        client, names, lambda block: trio.to_thread.run_sync(write, block), reporter, plain_text=plain_text
+        client,
+        names,
+        lambda block: trio.to_thread.run_sync(write, block),
+        reporter,
+        plain_text=plain_text,
+        access=access,
     )
     await backup.run()
     return backup

@@ -21,19 +21,23 @@ from liftbridge.admin.context_file import ConnectionContext
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus, unreadable_file_error
 from liftbridge.admin.values import seconds
+from liftbridge.protocol.client_variables import (
+    DEFAULT_SERVER,
+    ENV_PREFIX,
+    TOKEN_VARIABLE,
+    choose_token,
+    expand_path,
+    read_variables,
+    variable,
+)
 from liftbridge.util.addresses import split_address
 
 if TYPE_CHECKING:
     import ssl
 
 
-DEFAULT_SERVER = "127.0.0.1:9292"
 DEFAULT_TIMEOUT = 10.0
-ENV_PREFIX = "LIFTBRIDGE_CLIENT_"
-
-
-_YES = ("1", "true", "yes", "on")
-_NO = ("0", "false", "no", "off")
+_RETRY_TIMEOUT = 30.0  # also for publishers, because somebody may be waiting for the command
 
 
 @dataclass(frozen=True)
@@ -58,6 +62,7 @@ class ConnectionTarget:
         Without `patience`, each address is tried once. With it, the first connection and each request are
         retried for at least that many seconds.
         """
+        settings.setdefault("retry_timeout", _RETRY_TIMEOUT)
         options = lc.Options(timeout=max(self.timeout, patience), ack_timeout=self.timeout, **settings)
         options = replace(options, connect_timeout=min(options.connect_timeout, self.timeout))
         return lc.connect(
@@ -135,29 +140,15 @@ def from_flags(options: argparse.Namespace) -> ConnectionContext:
 
 def from_environment(environ: Mapping[str, str]) -> ConnectionContext:
     """Return the settings in the LIFTBRIDGE_CLIENT_* variables, ignoring empty ones. Raises CommandError."""
-
-    names = ("SERVER", "TLS", "TLS_CA", "TLS_CERT", "TLS_KEY", "TOKEN_FILE", "TIMEOUT")
-    value = {name: environ.get(ENV_PREFIX + name, "").strip() or None for name in names}
-    tls = (value["TLS"] or "").lower()
-    if tls and tls not in (*_YES, *_NO):
-        raise CommandError(f"{ENV_PREFIX}TLS is {value['TLS']!r}; set it to true or false", ExitStatus.USAGE)
-    timeout = value["TIMEOUT"]
     try:
-        servers = [item.strip() for item in (value["SERVER"] or "").split(",") if item.strip()]
-        check_addresses(servers)
-        return ConnectionContext(
-            tuple(servers),
-            tls in _YES if tls else None,
-            value["TLS_CA"],
-            value["TLS_CERT"],
-            value["TLS_KEY"],
-            seconds(timeout) if timeout else None,
-            value["TOKEN_FILE"],
-        )
+        found = ConnectionContext(**read_variables(environ)._asdict())
     except ValueError as error:
-        raise CommandError(
-            f"environment variables {ENV_PREFIX}SERVER, {ENV_PREFIX}TIMEOUT: {error}", ExitStatus.USAGE
-        ) from None
+        raise CommandError(str(error), ExitStatus.USAGE) from None
+    timeout = variable(environ, "TIMEOUT")
+    try:
+        return replace(found, timeout=seconds(timeout) if timeout else None)
+    except ValueError as error:
+        raise CommandError(f"{ENV_PREFIX}TIMEOUT: {error}", ExitStatus.USAGE) from None
 
 
 def resolve_target(
@@ -180,7 +171,7 @@ def resolve_target(
         check_addresses(chosen.servers)
     except ValueError as error:
         raise CommandError(f"context {name!r}: {error}; save the context again", ExitStatus.USAGE) from None
-    files = tuple(_expand_path(file) for file in (chosen.ca, chosen.certificate, chosen.key))
+    files = tuple(expand_path(file) for file in (chosen.ca, chosen.certificate, chosen.key))
     ca, certificate, key = files
     uses_tls = any(files) if chosen.tls is None else chosen.tls
     try:
@@ -198,7 +189,7 @@ def resolve_target(
     except OSError as error:
         missing = next((file for file in files if file and not os.access(file, os.R_OK)), "a TLS file")
         raise unreadable_file_error(missing, error) from error
-    token = _resolve_token(flags, _expand_path(chosen.token_file), environ)
+    token = _resolve_token(flags, expand_path(chosen.token_file), environ)
     return ConnectionTarget(
         chosen.servers or (DEFAULT_SERVER,),
         tls,
@@ -216,32 +207,9 @@ def _resolve_token(
     `--token-file` takes precedence over LIFTBRIDGE_CLIENT_TOKEN, which takes precedence over a token file
     named by the environment or the context.
     """
-    from liftbridge.protocol.credentials import credentials_in, read_token
-
-    variable = ENV_PREFIX + "TOKEN"
-    given = None if flags.token_file else environ.get(variable)
-    where = variable if given else str(file)
     try:
-        if given:
-            return credentials_in(os.fsencode(given))
-        if file is not None:
-            _check_private(Path(file))
-            read_token(Path(file))
+        return choose_token(None if flags.token_file else environ.get(TOKEN_VARIABLE), file)
     except OSError as error:
-        raise unreadable_file_error(where, error) from error
+        raise unreadable_file_error(str(file), error) from error
     except ValueError as error:
-        raise CommandError(f"{where}: {error}", ExitStatus.USAGE) from None
-    return None if file is None else Path(file)
-
-
-def _check_private(path: Path) -> None:
-    """Raise ValueError if users outside the file's owner and group have access to it."""
-    if path.stat().st_mode & 0o007:
-        raise ValueError(
-            f"every user of this machine can access this file; `chmod 600 {path}` keeps it private"
-        )
-
-
-def _expand_path(file: str | None) -> str | None:
-    """Expand the `~` in a path that was given in a flag, a variable or a context."""
-    return file and os.path.expanduser(file)  # noqa: PTH111  # Path.expanduser raises for an unknown user
+        raise CommandError(str(error), ExitStatus.USAGE) from None

@@ -37,11 +37,13 @@ class ExitStatus(enum.IntEnum):
     NOT_OPEN = 9
     """The partition is paused or read-only."""
     UNHEALTHY = 10
-    """`cluster status` found problems, or an erasure is still pending on some replica."""
+    """`cluster status` found problems, or an erasure or a revocation is still pending on some server."""
     NOT_ACCEPTED = 11
     """A server cannot start because its cluster refuses to let it rejoin."""
     CONFLICT = 12
     """The condition of an append does not hold."""
+    DIFFERENT = 13
+    """`apply --dry-run` found that the cluster differs from the file."""
     INTERRUPTED = 130
 
 
@@ -99,7 +101,7 @@ def _error_table(suggest_status: bool = True) -> tuple[tuple[type[lc.LiftbridgeE
         (
             lc.PermissionDeniedError,
             ExitStatus.DENIED,
-            "ask the server's operator for a rule in its policy, or use another certificate or token",
+            "ask an administrator, or use another certificate or token",
         ),
         (lc.PartitionPausedError, ExitStatus.NOT_OPEN, "`liftbridge stream resume STREAM` resumes it"),
         (

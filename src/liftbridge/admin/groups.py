@@ -1,4 +1,4 @@
-"""Finds consumer groups, also for a client that lacks the permission `DescribeGroups`.
+"""Finds consumer groups, also for a client whose policy file lacks the action `DescribeGroups`.
 
 Without that call, the API cannot list groups, and it returns a group's partition assignments
 only to the group's members. Requesting assignments counts as a heartbeat, so doing it on behalf of a member
@@ -10,6 +10,7 @@ It cannot find groups without members.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -39,12 +40,16 @@ class ConsumerGroupListing:
 
 
 async def find_groups(client: lc.Client, ids: Sequence[str]) -> ConsumerGroupListing:
-    """Return the given groups, or all groups if `ids` is empty."""
+    """Return the given groups, or all groups if `ids` is empty. Raises PermissionDeniedError."""
     try:
         found = await client.cluster.groups(ids)
-    except lc.PermissionDeniedError:
-        listing = await (describe_groups(client, ids) if ids else list_groups(client))
-        return replace(listing, is_restricted=True)
+    except lc.PermissionDeniedError as denial:
+        # The denial names the missing grant, so it is the best answer unless the fallback finds something.
+        with suppress(CommandError, lc.PermissionDeniedError):
+            listing = await (describe_groups(client, ids) if ids else list_groups(client))
+            if listing.members_known or any(group.positions for group in listing.groups.values()):
+                return replace(listing, is_restricted=True)
+        raise denial from None
     warnings = [f"groups or positions may be missing: {found.incomplete}"] if found.incomplete else []
     return ConsumerGroupListing(found.groups, warnings=warnings)
 
@@ -54,11 +59,7 @@ async def list_groups(client: lc.Client) -> ConsumerGroupListing:
 
     Raises CommandError if the activity stream is disabled.
     """
-    try:
-        members = await _members_of_groups(client)
-    except CommandError as error:
-        text = f"groups cannot be listed: {error}. With its id, `liftbridge group describe ID` shows a group"
-        raise CommandError(text, error.status) from error
+    members = await _members_of_groups(client)
     groups = await _existing_groups(client, sorted(members))
     return ConsumerGroupListing(
         {name: _group(info, members[name], ()) for name, info in sorted(groups.items())}
@@ -72,8 +73,8 @@ async def describe_groups(client: lc.Client, ids: Sequence[str]) -> ConsumerGrou
     members: dict[str, dict[str, list[str]]] | None = None
     try:
         members = await _members_of_groups(client)
-    except (CommandError, lc.PermissionDeniedError) as error:
-        warnings.append(f"members are not known: {error}")
+    except (CommandError, lc.PermissionDeniedError):
+        warnings.append("members are not known without the role consume or observe on the group")
     streams = (await client.metadata()).streams
     found = {}
     for name, info in groups.items():

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from liftbridge.protocol.subjects import NATS_ACCOUNT_STATISTICS, NATS_MQTT_CHECK
@@ -70,23 +70,30 @@ def users(namespace: str, subjects: Sequence[str]) -> Sequence[NatsUser]:
 def nats_config(namespace: str, found: Sequence[NatsUser], passwords: dict[str, str]) -> str:
     """Format the users as a fragment of nats-server configuration."""
     names = {user.purpose: re.sub(r"(?a)\W", "_", f"{namespace}_{user.purpose}_password") for user in found}
+    variables = {purpose: f"${name}" for purpose, name in names.items()}
     lines = [
         f"# Users of NATS for the Liftbridge namespace {_quoted(namespace)}.",
         "# Keep these passwords when you replace the rest, after a change of streams.",
         *(f"{names[purpose]}: {json.dumps(password)}" for purpose, password in passwords.items()),
         "",
         "accounts: {",
-        f"  {_quoted(namespace)}: {{",
-        "    users: [",
+        *(f"  {line}" for line in account_lines(namespace, found, variables)),
+        "}",
     ]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def account_lines(namespace: str, found: Sequence[NatsUser], passwords: Mapping[str, str]) -> list[str]:
+    """Format an entry of the block `accounts`. Each password is a quoted text or a variable."""
+    lines = [f"{_quoted(namespace)}: {{", "  users: ["]
     for user in found:
         lines += [
-            "      {",
-            f"        user: {_quoted(f'{namespace}-{user.purpose}')}, password: ${names[user.purpose]}",
-            "        permissions: {",
-            f"          publish: {user.publish}",
-            f"          subscribe: {user.subscribe}",
-            "        }",
+            "    {",
+            f"      user: {_quoted(f'{namespace}-{user.purpose}')}, password: {passwords[user.purpose]}",
+            "      permissions: {",
+            f"        publish: {user.publish}",
+            f"        subscribe: {user.subscribe}",
             "      }",
+            "    }",
         ]
-    return "\n".join([*lines, "    ]", "  }", "}", ""])
+    return [*lines, "  ]", "}"]

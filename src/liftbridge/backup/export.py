@@ -59,7 +59,7 @@ class StreamExporter:
     """An export of some streams and their dead-letter streams, which passes each block to `write`.
 
     `what` is the word for the result in messages to the user, such as "backup" or "copy". Without
-    `plain_text`, `run` raises BackupError for an encrypted stream.
+    `plain_text`, `run` raises BackupError for an encrypted stream. `access` goes into the header.
 
     Attributes:
         messages: the number of messages that were written.
@@ -76,6 +76,7 @@ class StreamExporter:
         what: str = "backup",
         *,
         plain_text: bool = False,
+        access: bytes = b"",
     ) -> None:
         self.messages = 0
         self.gaps: dict[str, backup_pb2.Gap] = {}
@@ -87,6 +88,7 @@ class StreamExporter:
         self._reporter = reporter
         self._what = what
         self._plain_text = plain_text
+        self._access = access
         self._created: dict[str, int] = {}
         """The creation time of each stream, which distinguishes it from a later stream of the same name."""
         # What the next block of each partition has to list.
@@ -143,7 +145,9 @@ class StreamExporter:
 
     async def _write_header(self) -> None:
         status = await self._client.cluster.status()
-        header = backup_pb2.Header(created=time.time_ns(), cluster_id=status.cluster_id, streams=self._names)
+        header = backup_pb2.Header(
+            created=time.time_ns(), cluster_id=status.cluster_id, streams=self._names, access=self._access
+        )
         await self._write(backup_pb2.Block(header=header))
 
     async def _write_messages(

@@ -13,7 +13,7 @@ Tests: tests/cli/transfer/test_cli_backup.py, tests/cli/transfer/test_cli_backup
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
 from liftbridge import client as lc
@@ -67,6 +67,10 @@ class RestoreOptions:
     consumers: bool = True
     what: str = "restore"
     replaces_empty: bool = False
+
+    @property
+    def are_defaults(self) -> bool:
+        return not self.streams and replace(self, streams=()) == RestoreOptions()
 
 
 @dataclass
@@ -144,6 +148,10 @@ class RestorePlanner:
             block = await next_block()
             if block.HasField("header"):
                 header_streams = list(block.header.streams)
+                if block.header.access and not self.choices.streams:
+                    self._reporter.note(
+                        "the backup also has tokens and grants, which `restore --access` adds"
+                    )
             elif block.HasField("stream"):
                 sources[block.stream.name] = ExportedStream(block.stream)
             elif (state := items_in(block)) is not None:
@@ -251,6 +259,9 @@ class RestorePlanner:
                 advice = "restore under another name with --as"
                 if self.choices.what == "copy":
                     advice = "choose another name for the copy"
+                elif any(other.name not in existing and not other.parent for other in self.streams.values()):
+                    text = f"there is a stream {planned.name!r}; "
+                    advice = "select the streams that are missing with --stream"
                 raise BackupError(text + advice, BackupFailureKind.EXISTS)
             planned.existing = True
             self._reporter.note(f"stream {planned.name} still has the dead letters, and stays as it is")

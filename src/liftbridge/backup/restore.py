@@ -37,9 +37,11 @@ from liftbridge.backup.plan import (
 )
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.selection import RestoreMessageFilter
+from liftbridge.core.metadata.model import decode_queues
 from liftbridge.proto import backup_pb2
 from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.coverage import Cause, Period
+from liftbridge.protocol.queue_settings import client_values
 from liftbridge.stream_state.kinds import PAGE_BYTES, kind_of
 from liftbridge.stream_state.messages import (
     checksum_of,
@@ -263,6 +265,8 @@ class StreamRestorer(RestoreDryRun):
         stream.created = (await self._client.stream(stream.name)).creation_timestamp
         if replicas < definition.replicationFactor:
             self._reporter.note(fewer_replicas_text(stream.name, replicas, definition.replicationFactor))
+        for group, settings in decode_queues(stream.plan.source.description.queues):
+            await self._client.cluster.edit_queue(stream.name, group, **client_values(settings))
         items = stream.plan.source.items
         await self._import_state(
             stream, [each for each in items if (kind := kind_of(each)) and kind.before_messages]

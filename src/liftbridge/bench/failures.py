@@ -13,7 +13,7 @@ INTERRUPTED = (
     "problems, then run the benchmark again"
 )
 _ADVICE = {
-    "PERMISSION_DENIED": "ask the server's operator for a rule in its policy that covers the streams "
+    "PERMISSION_DENIED": "ask an administrator for the role manage on the streams "
     "`bench-*`, or use another certificate or token",
     "UNAUTHENTICATED": "give a valid token with --token-file, or --tls-cert",
 }

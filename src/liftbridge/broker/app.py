@@ -45,6 +45,7 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.failover.service import FailoverService
 from liftbridge.broker.lifecycle import ServerPhase, ServerPhaseTracker
+from liftbridge.broker.metadata.stored_state import StoredStateError, read_stored_state
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.leadership.service import LeadershipService
 from liftbridge.broker.partitions.maintenance.service import MaintenanceService
@@ -53,6 +54,7 @@ from liftbridge.broker.publishing.service import PublishService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.services import Observe, ServiceRegistry
+from liftbridge.core.metadata.access import AccessTable
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
 from liftbridge.util.containment import retrying
 from liftbridge.util.nurseries import background
@@ -186,6 +188,8 @@ class LiftbridgeServer:
         self.services = services
         async with background() as tasks:
             if self._observe is not None:
+                if self._config.http.authz_enabled:
+                    await self._read_stored_access(services.data)
                 try:
                     await tasks.start(self._observe(services))
                 except OSError as error:
@@ -194,6 +198,20 @@ class LiftbridgeServer:
                     raise cannot_listen(error, listen.host, listen.port, "the key http.listen") from error
             tasks.start_soon(retrying, "monitoring", services.log_waits)
             yield services
+
+    async def _read_stored_access(self, data: DataDirectory) -> None:
+        """Give the HTTP endpoint the tokens and grants on disk, since finding the cluster may take long."""
+        if data.cluster_id is None:
+            self._access.use_stored(AccessTable())
+            return
+        try:
+            _, state = await trio.to_thread.run_sync(read_stored_state, data.path)
+        except (StoredStateError, OSError) as error:
+            logger.info(
+                "the HTTP endpoint accepts no token until this server has joined its cluster: %s", error
+            )
+        else:
+            self._access.use_stored(state.access)
 
     @asynccontextmanager
     async def _data_directory(self) -> AsyncIterator[DataDirectory]:
@@ -228,7 +246,7 @@ async def run_until_signal(server: LiftbridgeServer, started: Callable[[ServerAd
     `started` is called when the server accepts requests of clients. It is never called if a signal arrives
     first.
     """
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
+    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1) as signals:
         async with background() as nursery:
             nursery.start_soon(_watch_signals, signals, server)
             await server.serve(task_status=_StartedCallback(started))
@@ -239,6 +257,8 @@ async def _watch_signals(signals: AsyncIterator[int], server: LiftbridgeServer) 
     async for number in signals:
         if number == signal.SIGHUP:
             server.reload()
+        elif number == signal.SIGUSR1:  # NATS operators send it to have log files reopened
+            logger.info("SIGUSR1: the log goes to standard error, so there is no file to reopen")
         elif stopping:
             logger.warning("second signal: exiting immediately")
             os._exit(128 + number)

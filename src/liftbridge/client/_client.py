@@ -9,22 +9,22 @@ from __future__ import annotations
 import ssl
 import zlib
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, overload
-
-import anyio
 
 from liftbridge.client._cluster.cluster import Cluster
 from liftbridge.client._cluster.streams import requested
 from liftbridge.client._connections.addresses import listed_addresses
 from liftbridge.client._connections.call import NO_METADATA
 from liftbridge.client._connections.credentials import AuthTokenProvider, Token
+from liftbridge.client._connections.environment import completed_from_environment
 from liftbridge.client._connections.routing import RpcRouter, open_router
 from liftbridge.client._groups.consumer import Consumer
 from liftbridge.client._groups.ends import fetch_ends
-from liftbridge.client._groups.inbox import PartitionCallback
+from liftbridge.client._groups.inbox import Inbox, PartitionCallback
+from liftbridge.client._groups.settings import MemberSettings
 from liftbridge.client._publish.expected_offsets import require_offset_checks
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._publish.publisher import Publisher
@@ -44,7 +44,8 @@ from liftbridge.client._tables.methods import ClientTableMixin
 from liftbridge.client._tracing.traced_publishing import TracedPublisher
 from liftbridge.client._tracing.tracing import reading_of, spans_of, with_send_span
 from liftbridge.client._util.background import ScopedTask
-from liftbridge.client._util.endings import OpenBlocks, finishing_on_exit, is_orderly
+from liftbridge.client._util.durations import check_seconds
+from liftbridge.client._util.endings import OpenBlocks, finishing_on_exit
 from liftbridge.client.errors import (
     CursorsDisabledError,
     NotFoundError,
@@ -72,6 +73,7 @@ from liftbridge.client.values import (
     StreamInfo,
     ack_of,
     ack_policy_of,
+    names_of,
     wrong_type,
 )
 from liftbridge.proto import api_pb2
@@ -100,7 +102,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
 
     - `UnavailableError` if no server could be reached within the timeout.
     - `DeadlineExceededError` if a server was reached but did not respond in time.
-    - `PermissionDeniedError` if the authorization policy does not allow the call.
+    - `PermissionDeniedError` if the client may not make the call.
     - `UnsupportedError` if the server does not implement the call.
     - Another `RpcError` with the status that the server returned.
     """
@@ -354,7 +356,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         stream: str,
         value: bytes,
         *,
-        key: bytes = b"",
+        key: bytes | None = b"",
         headers: Mapping[str, bytes] | None = None,
         partition: int | None = None,
         partitioner: Partitioner | None = None,
@@ -464,7 +466,14 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         info = await self._router.streams.recent(stream) or await self._router.stream(stream, timeout)
         partition = partition_of_key(key, len(info.partitions))
         ack = await self._sender.send(
-            "Append", request, stream, partition, ack_policy, timeout, at_least_once=False
+            "Append",
+            request.SerializeToString(),
+            stream,
+            partition,
+            ack_policy,
+            timeout,
+            at_least_once=False,
+            count=len(request.events),
         )
         assert ack is not None
         return ack
@@ -490,7 +499,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         subject: str,
         value: bytes,
         *,
-        key: bytes = b"",
+        key: bytes | None = b"",
         headers: Mapping[str, bytes] | None = None,
         ack_policy: AckPolicy = AckPolicy.ALL,
         correlation_id: str = "",
@@ -539,7 +548,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         ack_policy: AckPolicy = AckPolicy.ALL,
         partitioner: Partitioner | None = None,
         max_in_flight: int = 10_000,
-        max_bytes: int = 8 << 20,
+        max_bytes: int = 32 << 20,
         ack_timeout: float | None = None,
         at_least_once: bool = False,
     ) -> AsyncIterator[Publisher]:
@@ -560,17 +569,22 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 store them twice.
         """
         ack_policy = ack_policy_of(ack_policy)
-        spans = spans_of(self._options)
+        if not stream:
+            raise ValueError("a publisher needs the name of a stream")
+        options = self._options
+        spans = spans_of(options)
         publisher = (Publisher if spans is None else partial(TracedPublisher, spans))(
             self._router,
             stream,
-            self._options,
+            options,
             policy=ack_policy,
             partitioner=partitioner,
             max_in_flight=max_in_flight,
             max_bytes=max_bytes,
-            ack_timeout=ack_timeout or self._options.ack_timeout,
-            retry_timeout=self._options.retry_timeout if at_least_once or not ack_timeout else ack_timeout,
+            ack_timeout=ack_timeout or options.ack_timeout,
+            retry_timeout=options.publisher_retry_timeout
+            if at_least_once or not ack_timeout
+            else ack_timeout,
             at_least_once=at_least_once,
             numbered=ack_policy is not AckPolicy.NONE and await self._router.takes_numbers(),
         )
@@ -762,6 +776,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         auto_checkpoint: bool = True,
         on_assign: PartitionCallback | None = None,
         on_revoke: PartitionCallback | None = None,
+        on_lost: PartitionCallback | None = None,
         handover_timeout: float = 60.0,
         stop: Literal["latest"] | None = None,
     ) -> AsyncIterator[Consumer]:
@@ -773,13 +788,13 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         Args:
             group: The id of the group. The first member creates the group.
             consumer_id: The id of this member, unique in the group. Defaults to a random id.
-            streams: The streams that this member consumes.
+            streams: The streams that this member consumes. A pattern such as `orders.*` also includes
+                streams that are created later.
             start: Where to start in partitions that the group has not read yet. "new" skips the messages
                 that they already have.
             checkpoint_interval: Seconds between automatic checkpoints. With 0, positions are not stored
                 periodically, but they are still stored when the member leaves.
-            handover: Seconds that the new owner of a partition waits for the old one to store its position,
-                if the server or the old owner does not hand partitions over, like the original Liftbridge.
+            handover: Has no effect. The server decides how long a new owner waits for the old one.
             subjects: A filter, as in `subscribe`. Messages that filters exclude count as handled for the
                 whole group, so all members should use the same filters.
             keys: A filter, as in `subscribe`.
@@ -792,38 +807,35 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 `auto_checkpoint=False`, it can write what the program has collected and call `checkpoint`;
                 without it, the handover then waits for the next checkpoint. Both callbacks run in the
                 program's own task or thread, when it requests messages.
+            on_lost: Called instead of `on_revoke` if another member may have the partition already, so that
+                its position can no longer be stored.
             handover_timeout: Seconds that this member has to finish with a revoked partition, at least 1.
             stop: With "latest", iteration ends when this member has read its partitions up to where they
                 ended before it joined. Other members of the group may still have unread messages.
 
         Raises:
             NotFoundError: One of the streams does not exist.
-            AlreadyMemberError: The original Liftbridge server rejects a `consumer_id` that is in use. This
-                one replaces the old member.
+            UnsupportedError: The server is the original Liftbridge, which lacks the call `Consume`.
         """
         if stop not in (None, "latest"):
             raise ValueError(f'a consumer can only stop at "latest", not at {stop!r}')
-        ends = None if stop is None else await fetch_ends(self._router, streams, self._options.timeout)
-        consumer = Consumer(
-            self._router,
-            self._options,
+        check_seconds("handover", handover)
+        settings = MemberSettings(
+            router=self._router,
+            options=self._options,
+            open_blocks=self._open_blocks,
             group=group,
             consumer=consumer_id or _random_consumer_id(),
-            streams=streams,
+            streams=list(names_of(streams)),
             start="earliest" if start is None else start,
+            filter=SubscriptionFilter.of(subjects, keys, headers),
             checkpoint_interval=checkpoint_interval,
-            handover=handover,
-            fetch_cursor=self.fetch_cursor,
-            set_cursor=self._set_position,
-            on_gap=on_gap,
-            only=SubscriptionFilter.of(subjects, keys, headers),
-            auto_checkpoint=auto_checkpoint,
-            on_assign=on_assign,
-            on_revoke=on_revoke,
             handover_timeout=handover_timeout,
-            ends=ends,
+            on_gap=on_gap,
+            ends=None if stop is None else await fetch_ends(self._router, streams, self._options.timeout),
         )
-        async with self._joined(consumer):
+        inbox = Inbox(automatic=auto_checkpoint, on_assign=on_assign, on_revoke=on_revoke, on_lost=on_lost)
+        async with Consumer(settings, inbox)._joined() as consumer:
             yield consumer
 
     async def _report_uncovered(
@@ -839,24 +851,6 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         return await report_uncovered(
             self._router, stream, partitions, period, self._options.timeout, offsets
         )
-
-    @asynccontextmanager
-    async def _joined(self, consumer: Consumer) -> AsyncIterator[Consumer]:
-        """Keep a consumer in its group during the block."""
-        await consumer.join()
-        must_store = True
-        try:
-            async with ScopedTask(self._router.tasks, consumer.run):
-                await consumer.begun()
-                with self._open_blocks.registered(consumer._finish), consumer._spans or nullcontext():
-                    yield consumer
-        except BaseException as error:
-            must_store = is_orderly(error)
-            consumer._warn_after_error()
-            raise
-        finally:
-            with anyio.CancelScope(shield=True):
-                await consumer.leave(must_store=must_store)
 
     # -- cursors ---------------------------------------------------------------------------------------
 
@@ -881,30 +875,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             UnsupportedError: The server does not support cursors.
             CursorsDisabledError: Cursors are disabled (`cursors.stream.partitions`).
         """
-        await self._set_position(cursor_id, stream, partition, offset, created=created, timeout=timeout)
-
-    async def _set_position(
-        self,
-        cursor_id: str,
-        stream: str,
-        partition: int,
-        offset: int,
-        *,
-        created: int | None,
-        instance: str = "",
-        as_owner: bool = False,
-        timeout: float | None = None,
-    ) -> None:
-        """Store a cursor. `instance` identifies the calling consumer group member, if there is one."""
-        if instance:
-            await self._open_blocks.wait_until_positions_may_be_stored()
         request = api_pb2.SetCursorRequest(
-            stream=stream,
-            partition=partition,
-            cursorId=cursor_id,
-            offset=offset,
-            instance=instance,
-            asOwner=as_owner,
+            stream=stream, partition=partition, cursorId=cursor_id, offset=offset
         )
         metadata = NO_METADATA if created is None else {STREAM_CREATED_HEADER: str(created)}
         await self._call_for_cursor("SetCursor", request, timeout, metadata)
@@ -972,10 +944,13 @@ async def connect(
 
     Args:
         *addresses: The "host:port" of one or more servers, also as a list or separated by commas. The client
-            discovers the others through them.
+            discovers the others through them. Without any, the addresses come from the
+            `LIFTBRIDGE_CLIENT_*` variables of the command line, and so do `tls` and `token` unless they are
+            given. With addresses, the variables are ignored, because they may be meant for another cluster.
         tls: A TLS context, such as one from `tls_context`. Without it, connections are not encrypted.
         token: A token from `liftbridge token create`, the `Path` of a file that contains one, or a
-            function or coroutine function that returns one. A file is reread when it changes, and a
+            function or coroutine function that returns one. The whole content of such a file also counts
+            as a token. A file is reread when it changes, and a
             function is called again when a server rejects its last token. Tokens are sent only over TLS
             or to a loopback address.
         options: Timeouts and limits.
@@ -984,10 +959,14 @@ async def connect(
     Raises:
         UnavailableError: No server could be reached within `Options.timeout`.
         TlsError: The TLS handshake failed, or the token would cross the network unencrypted.
-        ValueError: An address is not of the form host:port, or the token is malformed.
-        OSError: The token file cannot be read.
+        ValueError: An address is not of the form host:port, or the token or a variable is malformed.
+        OSError: The token file, or a file that a variable names, cannot be read.
     """
     options = options or Options()
+    if not isinstance(tls, ssl.SSLContext | None):
+        raise TypeError(f"tls must be an SSLContext, not {tls!r}: pass tls=tls_context(ca=...)")
+    if not addresses:
+        addresses, tls, token = completed_from_environment(tls, token)
     credentials = None if token is None else AuthTokenProvider(token)
     async with open_router(listed_addresses(addresses), tls, credentials, options) as router:
         if fail_fast:

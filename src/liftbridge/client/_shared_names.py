@@ -1,5 +1,13 @@
 """The names that `liftbridge.client` and `liftbridge.client.sync` share, apart from the errors."""
 
+from liftbridge.client._cluster.access import (
+    ChangedGrants,
+    ClusterAccess,
+    CreatedToken,
+    RevokedTokens,
+    TokenInfo,
+)
+from liftbridge.client._cluster.access_checks import AccessDecision
 from liftbridge.client._cluster.backups import StreamCursor, StreamExport
 from liftbridge.client._cluster.calls import Problem
 from liftbridge.client._cluster.cluster import (
@@ -43,9 +51,11 @@ from liftbridge.client._cluster.readers import (
     StreamReaders,
 )
 from liftbridge.client._cluster.streams import (
+    Definitions,
     PartitionContents,
     PlannedRemoval,
     PurgedPartition,
+    StreamDefinition,
     StreamDescription,
     StreamEditPlan,
     StreamSettings,
@@ -78,10 +88,12 @@ from liftbridge.client.values import (
     Timestamp,
 )
 from liftbridge.protocol.coverage import UncoveredPeriod
+from liftbridge.protocol.grants import Grant
 from liftbridge.protocol.keys import partition_of_key
 from liftbridge.util.termination import interrupt_on_sigterm
 
 __all__ = [
+    "AccessDecision",
     "Options",
     "tls_context",
     "interrupt_on_sigterm",
@@ -114,6 +126,12 @@ __all__ = [
     "GroupInfo",
     "ClusterStatus",
     "UpgradeStatus",
+    "ClusterAccess",
+    "Grant",
+    "ChangedGrants",
+    "TokenInfo",
+    "CreatedToken",
+    "RevokedTokens",
     "BrokerStatus",
     "DiskSpace",
     "ReachedQuota",
@@ -123,6 +141,8 @@ __all__ = [
     "PlacementRisk",
     "Problem",
     "StreamDescription",
+    "Definitions",
+    "StreamDefinition",
     "StreamEditPlan",
     "StreamSettings",
     "PlannedRemoval",

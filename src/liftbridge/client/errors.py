@@ -212,9 +212,9 @@ class PartitionReadonlyError(RpcError):
 
 
 class PermissionDeniedError(RpcError):
-    """The authorization policy does not allow this client to make the call."""
+    """The client may not make the call. The message names the grant that it lacks."""
 
-    advice = "ask whoever runs the server for a rule in its policy"
+    advice = "ask an administrator of the cluster"
 
 
 class ResourceExhaustedError(RpcError):

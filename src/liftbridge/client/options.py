@@ -5,8 +5,10 @@ The defaults are those of the official Go client, except that nothing is allowed
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, fields
 from importlib.util import find_spec
+from inspect import iscoroutinefunction
 from typing import Literal
 
 from liftbridge.client._util.durations import check_seconds
@@ -23,6 +25,8 @@ class DefaultBytes(int):
     """The default of a size that adapts, unless the program sets it, even to the same value."""
 
 
+_RETRY_TIMEOUT = DefaultSeconds(30)
+_PUBLISHER_RETRY_TIMEOUT = 120.0
 _BLOCKED_TIMEOUT = DefaultSeconds(300)
 _STREAM_WINDOW = DefaultBytes(1 * MIB)
 
@@ -40,8 +44,11 @@ class Options:
     """The default timeout of a call, including its retries."""
     ack_timeout: float = 5.0
     """How long a publish waits for its ack."""
-    retry_timeout: float = 30.0
-    """How long the client keeps trying to resubscribe after a failure, or to resend an unacked message."""
+    retry_timeout: float = _RETRY_TIMEOUT
+    """How long the client keeps trying to resubscribe after a failure, or to resend an unacked message.
+
+    Unless you set this option, a `Publisher` keeps trying for two minutes.
+    """
     retry_pause: float = 0.05
     """The delay before the first retry. It doubles with each retry, up to one second."""
     connect_timeout: float = 5.0
@@ -81,12 +88,30 @@ class Options:
 
     `zstd` is several times faster than `gzip`, and needs `liftbridge-client[zstd]`.
     """
+    on_published: Callable[[str, int, int, float, BaseException | None], object] | None = None
+    """Called for each answered publish request, with its stream, messages, bytes, seconds and error.
+
+    Like the next two hooks, it must neither block nor call the client. Its exceptions are only logged.
+    """
+    on_handled: Callable[[str, int, int, float, BaseException | None], object] | None = None
+    """Called for each handled batch or job, with its stream, partition, messages, seconds and error."""
+    on_retry: Callable[[str, BaseException], object] | None = None
+    """Called for each failure that the client retries, with the name of the operation and the error."""
+
+    @property
+    def publisher_retry_timeout(self) -> float:
+        """How long a `Publisher` resends a message, which follows from `retry_timeout`."""
+        is_default = isinstance(self.retry_timeout, DefaultSeconds)
+        return _PUBLISHER_RETRY_TIMEOUT if is_default else self.retry_timeout
 
     def __post_init__(self) -> None:
         for field in fields(self):
             check_seconds(field.name, getattr(self, field.name))
             if field.type in ("int", "float") and not getattr(self, field.name) > 0:
                 raise ValueError(f"{field.name} must be positive, not {getattr(self, field.name)!r}")
+        for hook in (self.on_published, self.on_handled, self.on_retry):
+            if hook is not None and (not callable(hook) or iscoroutinefunction(hook)):
+                raise TypeError(f"a hook must be a plain function, not {hook!r}")
         if not 64 * KIB <= self.stream_window < 1 << 31:
             raise ValueError(f"stream_window must lie between 65536 and 2147483647, not {self.stream_window}")
         if self.compression not in ("none", "gzip", "zstd"):

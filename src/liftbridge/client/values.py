@@ -154,7 +154,7 @@ class Outgoing(NamedTuple):
     """A message to publish, for `Publisher.send_batch`."""
 
     value: bytes
-    key: bytes = b""
+    key: bytes | None = b""
     headers: Mapping[str, bytes] = {}  # the shared default is never modified
     partition: int | None = None
     """The target partition, or None to let the key or the partitioner choose."""
@@ -195,7 +195,7 @@ def wrong_type(
     error: TypeError, value: object, key: object, headers: Mapping[str, object] | None
 ) -> TypeError:
     """Replace protobuf's TypeError with one that names the part of the message that is not bytes."""
-    parts = {"value": value, "key": key}
+    parts = {"value": value, "key": b"" if key is None else key}
     parts |= {f"header {name!r}": content for name, content in (headers or {}).items()}
     for name, content in parts.items():
         if not isinstance(content, bytes):

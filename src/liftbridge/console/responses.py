@@ -111,7 +111,7 @@ _ERRORS: tuple[tuple[type[lc.RpcError], int, str], ...] = (
     (
         lc.PermissionDeniedError,
         403,
-        "The server's authorization policy must allow this for the console's client.",
+        "An administrator has to allow this for the console's client.",
     ),
     (lc.PartitionPausedError, 409, "Resume it first."),
     (lc.PartitionReadonlyError, 409, "Make the stream writable first."),

@@ -16,8 +16,8 @@ append and its ack there is thus only the sync and one thread handoff in each di
 woken. The `run` task starts all other syncs.
 
 If several logs of a flush have small unsynced tails, one sync of the write-ahead log covers them all
-(`write_ahead.py`). Of the other logs, nearly always only the active segment has to be synced. A thread in C
-syncs these files (`SyncThread`), and the poller detects its completion like any readable socket. Worker
+(`write_ahead.py`). Of the other logs, nearly always only the active segment has to be synced. Threads in C
+sync these files (`SyncThread`), and the poller detects their completion like any readable socket. Worker
 threads serve the logs that have a new segment or an index to write, and all on systems without a poller.
 
 Invariants: a callback runs in the thread of the event loop, after a sync that covers everything that was
@@ -63,6 +63,8 @@ class GroupCommitFlusher(GroupCommitFlusherBase):
     `counts` is a histogram of sync latencies, with the buckets of `LATENCY_BOUNDS` and one for longer syncs.
     `seconds` is the sum of those latencies. Jobs that a flush may have to wait for report to `progress`.
     """
+
+    __slots__ = ("_unexpected_error", "_wake")
 
     progress: SyncProgress
     _flush_done: trio.Event | None

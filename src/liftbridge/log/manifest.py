@@ -15,6 +15,10 @@ the number of logs. Integers are little-endian:
              the epochs (i64 epoch, i64 first offset), the ranges (i64 first offset, i64 next offset)
              Kind 3 has the id of the write-ahead log in place of the UUID, or zeros if none is in use.
 
+The manifest also says how far each log is copied to NATS. Unless that equals `committed`, the log's entry is
+followed by one of kind 0 with a UUID of zeros, whose first number has it. Release 0.9.0 reads this as the
+removal of a log that does not exist.
+
 Invariants:
 - Every prefix of the frames describes an earlier state of the logs.
 - A frame is appended only to a file that this process has written and synced without an error. In any other
@@ -56,6 +60,7 @@ _PAIR = struct.Struct("<qq")
 _HEADER = struct.Struct("<8s24sI")
 _JOURNAL_END = struct.Struct("<QQQ")
 _REMOVED, _PROGRESS, _COMPLETE, _WRITE_AHEAD = range(4)
+_NO_STREAM = bytes(16)
 
 
 class ManifestEntry(NamedTuple):
@@ -97,6 +102,7 @@ class ManifestContent:
     """The entries in the intact frames of a file, and the revision in the last of those frames.
 
     `is_torn` means that the file ends in an unfinished frame, and `is_damaged` that anything else is wrong.
+    `copied` omits the logs that are copied to NATS exactly as far as they are committed.
     """
 
     entries: dict[LogKey, ManifestEntry] = field(default_factory=dict)
@@ -105,6 +111,7 @@ class ManifestContent:
     is_damaged: bool = False
     journal: JournalEnd = NO_JOURNAL_END
     write_ahead_id: bytes = b""
+    copied: dict[LogKey, int] = field(default_factory=dict)
 
 
 class Manifest:
@@ -115,6 +122,7 @@ class Manifest:
         is_intact: whether the file could be trusted at the start. Then a log without an entry is a new one.
         journal: how far the metadata journal must reach.
         write_ahead_id: the id of the write-ahead log that the logs depend on, or b"".
+        copied: for each log, the offset below which NATS is owed no copies. `record_copied` changes it.
     """
 
     def __init__(
@@ -125,12 +133,14 @@ class Manifest:
         revision: int = 0,
         is_intact: bool = True,
         journal: JournalEnd = NO_JOURNAL_END,
+        copied: Mapping[LogKey, int] | None = None,
     ) -> None:
         self.path = path
         self.revision = revision
         self.is_intact = is_intact
         self.journal = journal
         self.write_ahead_id = self._stored_write_ahead_id = b""
+        self.copied = dict(copied or {})
         self._entries = dict(entries or {})
         self._changed: dict[LogKey, int] = {}  # the kind of entry that the next frame needs
         self._torn: set[LogKey] = set()
@@ -190,11 +200,19 @@ class Manifest:
             elif before != entry:
                 self._changed.setdefault(key, _PROGRESS)
 
+    def record_copied(self, key: LogKey, offset: int) -> None:
+        """Set how far a log is copied to NATS, if it has an entry. That is durable after the next `flush`."""
+        with self._lock:
+            if self.copied.get(key) != offset and key in self._entries:
+                self.copied[key] = offset
+                self._changed.setdefault(key, _PROGRESS)
+
     def remove(self, keys: Iterable[LogKey]) -> None:
         """Remove entries. That is durable after the next `flush`."""
         with self._lock:
             for key in keys:
                 self._torn.discard(key)
+                self.copied.pop(key, None)
                 if self._entries.pop(key, None) is not None:
                     self._changed[key] = _REMOVED
 
@@ -285,7 +303,9 @@ class Manifest:
     def _write_ahead_changes(self, before: bytes) -> list[_Change]:
         """Return the entry that a file with the id `before` needs. Earlier releases cannot read it."""
         file_id = self._stored_write_ahead_id = self.write_ahead_id
-        return [] if file_id == before else [(_WRITE_AHEAD, (uuid.UUID(bytes=file_id or bytes(16)), 0), None)]
+        return (
+            [] if file_id == before else [(_WRITE_AHEAD, (uuid.UUID(bytes=file_id or _NO_STREAM), 0), None)]
+        )
 
     def _next_frame(self, changes: Iterable[_Change]) -> bytes:
         parts = [_REVISION.pack(self.revision)]
@@ -296,6 +316,9 @@ class Manifest:
                     _DETAILS.pack(entry.start, entry.trusted, len(entry.epochs), len(entry.accepted))
                 )
                 parts += [_PAIR.pack(*pair) for pair in (*entry.epochs, *entry.accepted)]
+            copied = self.copied.get((stream_id, partition))
+            if entry is not None and copied not in (None, entry.committed):
+                parts.append(_ENTRY.pack(_REMOVED, _NO_STREAM, 0, copied, 0, 0))
         body = b"".join(parts)
         return _FRAME.pack(len(body), crc32c(body)) + body
 
@@ -345,11 +368,16 @@ def _apply_frame(content: ManifestContent, body: bytes) -> bool:
     """Apply the entries of a frame. Returns False if it is malformed despite its checksum."""
     (content.revision,), position = _REVISION.unpack_from(body), _REVISION.size
     entries = content.entries
+    key: LogKey | None = None
     try:
         while position < len(body):
             kind, stream_id, partition, committed, synced, timestamp = _ENTRY.unpack_from(body, position)
-            key = (uuid.UUID(bytes=stream_id), partition)
             position = position + _ENTRY.size
+            if kind == _REMOVED and stream_id == _NO_STREAM and key is not None:
+                content.copied[key] = committed
+                continue
+            key = (uuid.UUID(bytes=stream_id), partition)
+            content.copied.pop(key, None)
             if kind == _REMOVED:
                 entries.pop(key, None)
             elif kind == _WRITE_AHEAD:

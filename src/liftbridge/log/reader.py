@@ -35,6 +35,7 @@ from liftbridge._log import (
     LogReaderBase,
     LogSegment,
     ReceivedBatches,
+    RecordEncoder,
     RecordFilter,
     batch_at,
     first_misplaced,
@@ -63,9 +64,10 @@ from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.summaries import CandidateOffsetRanges, ChunkSummaryStore
 from liftbridge.log.writer import LogWriter
 
-Framing = bytes | int
+Framing = bytes | int | RecordEncoder
 """How a read encodes its records. With bytes, each is a `Message` that also has these encoded fields (stream,
-partition). With a number, they are in `RecordBatch`es of at most that size, or of a single record."""
+partition). With a number, they are in `RecordBatch`es of at most that size, or of a single record. A
+`RecordEncoder` has a format of its own."""
 
 _Result = TypeVar("_Result")
 

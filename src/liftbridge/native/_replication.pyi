@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, final, type_c
 
 from trio import Event
 
-from liftbridge._log import FilterIndex, RecordFilter
+from liftbridge._log import FilterIndex, RecordEncoder, RecordFilter
 from liftbridge.native._wire import ReadCycle, TrafficMeter
 from liftbridge.protocol.group_member import Member
 from liftbridge.protocol.group_partitions import OwnedPartition, Position
@@ -110,6 +110,7 @@ class ReplicationDataMessage:
     high_watermark: int
     log_start: int
     sent: float = ...
+    copied: int = ...
 
 _Answer: TypeAlias = FetchAcceptedResponse | LogDivergedResponse | LogStartAheadResponse | FetchFencedResponse
 _Key: TypeAlias = tuple[uuid.UUID, int]
@@ -263,6 +264,7 @@ class LinkToFollowerBase:
     marked: Final[int]
     mark_step: int
     max_whole: int
+    sends_copied: bool
     round_trip: float
     def __init__(self, output: LinkOutput, broker: str, credit: int, quantum: int) -> None: ...
     def send(self, partition: LinkedPartition, answer: LeaderMessage) -> None: ...
@@ -373,7 +375,7 @@ class LiveReaderBase:
         self,
         readers: LiveReaderSetBase,
         outlet: NonblockingResponseSender,
-        framing: bytes | int,
+        framing: bytes | int | RecordEncoder,
         scan: FilteredScanBase | None,
         *,
         replica: bool,
@@ -426,6 +428,10 @@ class UncommittedResponse:
     sent_at: Final[float]
     fields: Final[bytes]
     progress: Final[dict[Position, int]]
+    feed: Final[PartitionFeedBase | None]
+    position: Final[Position]
+    after: Final[int]
+    last: Final[int]
     start: int | None
     committed: Event | None
 
@@ -433,13 +439,14 @@ class ResponseQueueBase(DeferredReaders):
     records: Final[int]
     is_draining: bool
     _last_id: Final[int]
-    _committed_at: Final[float]
+    _committed_at: float
     _uncommitted: Final[deque[UncommittedResponse]]
     def __init__(
         self,
         outlet: Http2MessageStream,
         member: Member,
         window: WorkWindow,
+        handlers: int,
         now: Callable[[], float],
         advanced: Wakeup,
         room: Wakeup,
@@ -449,11 +456,18 @@ class ResponseQueueBase(DeferredReaders):
     def advance(self, position: Position, offset: int) -> None: ...
     def take_commits(self, messages: bytes) -> int: ...
     def _apply(self, commits: list[int]) -> None: ...
+    def _write(self, frame: bytes) -> None: ...
+    def _release(self, response: UncommittedResponse) -> None: ...
+    def _measure_alone(self, response: UncommittedResponse) -> None: ...
+    def use_room(self) -> None: ...
     @abstractmethod
     def _send_later(self, frame: bytes) -> None: ...
 
 class PartitionFeedBase:
+    changed: Final[Wakeup]
+    _owned: OwnedPartition
     _last: int
+    _is_interrupted: bool
     def __init__(
         self,
         responses: ResponseQueueBase,
@@ -461,9 +475,11 @@ class PartitionFeedBase:
         granted: Enum,
         fields: bytes,
         max_bytes: int,
+        changed: Wakeup,
     ) -> None: ...
     @property
     def room(self) -> int: ...
+    def _has_its_share(self) -> bool: ...
     def _may_send(self) -> bool: ...
     def send_at_once(self, data: bytes) -> bool: ...
     def _send_records(self, batch: bytes, cutter: BatchCutter) -> None: ...

@@ -1,6 +1,6 @@
 # The interfaces between the .pxi files of _wire.pyx. A .pxi file that no other one uses has no .pxd file.
 
-from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 
 from liftbridge._log cimport LogWriterBase, BatchBuilder, DeduplicationState, KeyTable
 
@@ -11,6 +11,7 @@ include "wire/ttl.pxd"
 include "wire/delays.pxd"
 include "wire/appends.pxd"
 include "wire/envelope.pxd"
+include "wire/records.pxd"
 include "wire/reasons.pxd"
 include "wire/nats_headers.pxd"
 include "wire/jetstream.pxd"
@@ -20,8 +21,7 @@ include "wire/read_cycle.pxd"
 include "wire/socket.pxd"
 include "wire/http2.pxd"
 include "wire/stream.pxd"
-include "wire/pacing.pxd"
-include "wire/direct.pxd"
+include "wire/copy_marks.pxd"
 include "wire/nats.pxd"
 include "wire/incoming.pxd"
 include "wire/progress.pxd"
@@ -38,13 +38,12 @@ include "wire/partition.pxd"
 include "wire/gathering.pxd"
 include "wire/ack_decoding.pxd"
 include "wire/batches.pxd"
-include "wire/unacked.pxd"
 include "wire/quota.pxd"
 include "wire/publishers.pxd"
 include "wire/routes.pxd"
 include "wire/checks.pxd"
 include "wire/outgoing.pxd"
-include "wire/copier.pxd"
+include "wire/runs.pxd"
 include "wire/shares.pxd"
 include "wire/lanes.pxd"
 include "wire/responses.pxd"

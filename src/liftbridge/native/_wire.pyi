@@ -6,18 +6,17 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, final, type_ch
 
 from typing_extensions import Buffer, Self
 
-from liftbridge._log import BatchBuilder, DeduplicationState, KeyTable, LogBase, LogWriterBase
+from liftbridge._log import BatchBuilder, DeduplicationState, KeyTable, LogBase, LogWriterBase, RecordEncoder
 from liftbridge.protocol.grpc_compression import MessageCodec
 from liftbridge.protocol.reasons import Reason
 
 # The classes that Cython calls. The condition lets mypy break the import cycles here.
 if TYPE_CHECKING:
     from liftbridge.broker.config.partition_settings import PartitionSettings
-    from liftbridge.broker.partitions.nats.acks import StreamAckSender
-    from liftbridge.broker.partitions.nats.ingest import IngestConnection
+    from liftbridge.broker.partitions.intake.ingest import IngestConnection
+    from liftbridge.broker.partitions.intake.nats_intake import NatsIntake
     from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
     from liftbridge.broker.partitions.replica.leader_role import LeaderRole
-    from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
     from liftbridge.broker.partitions.replica.role import ReplicaRole
     from liftbridge.broker.replication.followers import PartitionFollowerTracker
     from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
@@ -113,6 +112,7 @@ class ReceiveCounters:
     bytes_received: int
     bytes_from_nats: int
     messages_refused: int
+    messages_direct: Final[int]
     headers_dropped: int
     duplicates: int
     copies_dropped: int
@@ -122,53 +122,23 @@ class ReceiveCounters:
     def __init__(self, total: ReceiveCounters | None = None) -> None: ...
     def rates_by_source(self, now: float) -> tuple[float, float, float]: ...
 
-class NatsPacerBase:
-    is_active: bool
-    def count_written(self, size: int) -> int: ...
-    def mark(self, size: int) -> None: ...
-
 @final
-class WaitingCommands:
-    size: Final[int]
-    is_finished: Final[bool]
-    def __init__(self, upstream: SendBuffer, commands: bytes) -> None: ...
-    def send(self, limit: int) -> tuple[int, int]: ...
-
-@final
-class WaitingPart:
-    size: Final[int]
-    is_finished: Final[bool]
-    def send(self, limit: int) -> tuple[int, int]: ...
-
-class NatsRepublishQueueBase:
-    waiters: dict[PartAppender, None]
-    is_urgent: bool
-    overdue_at: float
-    generation: Final[int]
-    count: Final[int]
-    size: Final[int]
-    total: Final[int]
-    repeated: Final[int]
-    dropped: Final[int]
+class CopyEncoder(RecordEncoder):
+    messages: Final[int]
+    largest: Final[int]
+    unfit: Final[int]
     def __init__(
         self,
-        read_cycle: ReadCycle,
-        upstream: SendBuffer,
-        clock: Callable[[], float] = ...,
-        pacer: NatsPacerBase | None = None,
+        stream_id: bytes,
+        partition: int,
+        epoch: int,
+        *,
+        stream: bytes,
+        subject: bytes,
+        is_plain: bool,
+        max_payload: int,
+        repeats_from: int,
     ) -> None: ...
-    def send(self) -> int: ...
-    def confirm(self, size: int, count: int) -> None: ...
-    def expect_late_copies(self) -> None: ...
-    def lose(self) -> None: ...
-    @abstractmethod
-    def wake(self) -> None: ...
-    @abstractmethod
-    def add_waiting_part(self, stream: str, part: WaitingPart) -> bool: ...
-    @abstractmethod
-    def add_waiting_messages(self, stream: str, commands: WaitingCommands) -> None: ...
-    @abstractmethod
-    def has_backlog(self, stream: str) -> bool: ...
 
 class StandbyMode(IntEnum):
     STANDBY_FOLLOW = 0
@@ -334,6 +304,7 @@ class ReplicaLogBase:
     settings: PartitionSettings
     waiters: CommitWaiters
     high_watermark: int
+    on_commit: Callable[[], None] | None
     active_at: float
     received: FirstAndLastEventTime
     stored: Final[TrafficMeter]
@@ -348,6 +319,8 @@ class ReplicaLogBase:
     def make_sink(self, owner: SinkOwner) -> PartitionSink: ...
     @abstractmethod
     def send_refusals(self, sink: PartitionSink) -> None: ...
+    @abstractmethod
+    def send_acks(self, commands: bytes) -> None: ...
     @abstractmethod
     def contain(self, task: str, error: Exception) -> None: ...
     @abstractmethod
@@ -378,7 +351,6 @@ class BatchCommitter:
         log: LogWriterBase,
         space: DiskSpaceMonitorBase | None,
         ingest: IngestConnection,
-        acks: StreamAckSender,
         clock: Callable[[], int],
     ) -> None: ...
     def end(self) -> None: ...
@@ -390,8 +362,7 @@ class BatchCommitter:
     def count_appended(self, count: int, size: int) -> int: ...
     def commit_stored(self) -> int: ...
     def synced(self, offset: int) -> None: ...
-    def commit_replicated(self) -> None: ...
-    def commit(self, offset: int) -> int: ...
+    def commit(self) -> int: ...
     def refuse_waiting(self) -> None: ...
 
 class NatsParser:
@@ -412,6 +383,7 @@ class PlainNatsRoute:
     mark: Final[bytes]
     def __init__(self, prefix: bytes, stream_id: bytes) -> None: ...
 
+@final
 class StreamRoute:
     is_copied: bool
     name: bytes
@@ -421,7 +393,7 @@ class StreamRoute:
     internal: bool
     keyed: bool
     stream_id: Final[bytes]
-    lanes: Final[dict[int, PublishLane]]
+    lanes: Final[list[PublishLane | None]]
     appenders: Final[dict[int, PartAppender]]
     in_nats: Final[set[int]]
     plain: Final[PlainNatsRoute | None]
@@ -434,8 +406,8 @@ class StreamRoute:
         internal: bool = False,
         plain: PlainNatsRoute | None = None,
         keyed: bool = False,
-        shares_subject: bool = False,
-        private: PlainNatsRoute | None = None,
+        key_subjects: Sequence[bytes] = (),
+        is_copied: bool = True,
         stream_id: bytes = ...,
         group: str = "",
         has_grown: bool = False,
@@ -449,7 +421,6 @@ class RouteTable:
     may_be_stale: bool
     retentions: dict[bytes, int] | None
     version: int
-    def __init__(self, copies: NatsRepublishQueueBase | None = None) -> None: ...
     def put(self, route: StreamRoute) -> None: ...
     def remove(self, name: bytes) -> None: ...
     def get(self, name: bytes) -> StreamRoute | None: ...
@@ -509,32 +480,10 @@ class PartReceiver(FrameWriter):
     ) -> None: ...
     def receive(self, frame: bytes, results: FrameWriter) -> int: ...
 
-class InterestWatcherBase:
-    holding: Final[dict[PartitionCopier, None]]
-    size: Final[int]
-    saved: Final[int]
-    budget: RequestBudgetBase | None
-    def is_urgent(self) -> bool: ...
-    @abstractmethod
-    def on_busy(self, copier: PartitionCopier) -> None: ...
-    @abstractmethod
-    def wake(self) -> None: ...
-
-@final
-class PartitionCopier:
-    route: Final[StreamRoute]
-    partition: Final[int]
-    copy_subject: Final[bytes]
-    held_end: Final[int]
-    may_hold: bool
-    next_trace: float
-    trace_delay: float
-    def __init__(
-        self, copies: NatsRepublishQueueBase, watcher: InterestWatcherBase, mark: bytes, producer: int
-    ) -> None: ...
-    def drop_held(self, end: int) -> None: ...
-    def send_held(self) -> int: ...
-
+def parts_from_old(frame: bytes, table: RouteTable) -> bytes: ...
+def parts_to_old(frame: bytes) -> bytes: ...
+def results_from_old(frame: bytes) -> bytes: ...
+def results_to_old(frame: bytes) -> bytes: ...
 @type_check_only
 class PartCommitter(Protocol):
     """`BatchCommitter`, which tests replace."""
@@ -546,18 +495,13 @@ class PartCommitter(Protocol):
 
 @final
 class PartAppender:
-    copier: Final[PartitionCopier]
     def __init__(
         self,
-        table: RouteTable,
+        read_cycle: ReadCycle,
         committer: PartCommitter,
-        copier: PartitionCopier,
-        is_shared: Callable[[], bool],
         confirm: Callable[[Callable[[bool], None]], None],
     ) -> None: ...
     def close(self) -> None: ...
-    def refuse_subject(self, cause: str) -> None: ...
-    def on_confirmation(self) -> None: ...
 
 TARGET_DELAY: Final[float]
 
@@ -592,14 +536,12 @@ class PublishLane:
     pacer: Final[LinkPacerBase | None]
     via_nats: bool
     is_numbered: bool
-    twins: list[tuple[StreamRoute, int]] | None
     is_preparing: Final[bool]
     def last_unordered_part(self, owner: CallResponses | None) -> Part | None: ...
     def retry(self, writer: FrameWriter | None, max_cost: int = ...) -> None: ...
     def use_pacer(self, pacer: LinkPacerBase | None) -> None: ...
     def take_turn(self) -> None: ...
-    def is_twin_sending(self) -> bool: ...
-    def begin_flush(self) -> bool: ...
+    def release_behind_nats(self) -> None: ...
     def end_flush(self) -> None: ...
     def end_preparation(self, failure: tuple[Reason, str] | None = None) -> None: ...
     def rewind(self, cause: str) -> None: ...
@@ -701,12 +643,11 @@ class PayloadLimitUnchecked(PublishWait):
 
 @final
 class LaneNotEmpty(PublishWait):
-    parts: Final[list[Part]]
+    part: Final[Part]
     def resume(self) -> None: ...
 
 @final
 class NatsBacklog(PublishWait):
-    paced_as: Final[str]
     def resume(self) -> None: ...
 
 @final
@@ -755,7 +696,7 @@ class PublishCall(InlineRequestHandler):
     published: Final[bool]
     stream: Final[str]
     def use_subject(
-        self, subject: bytes, plain_recorders: Sequence[tuple[PlainNatsRoute, int]] = (), paced_as: str = ...
+        self, subject: bytes, plain_recorders: Sequence[tuple[PlainNatsRoute, int]] = ()
     ) -> None: ...
     def feed(self, frames: Buffer) -> int: ...
     def restrict(

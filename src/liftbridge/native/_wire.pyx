@@ -29,13 +29,12 @@ from cpython.buffer cimport PyBUF_READ, PyBUF_SIMPLE, PyBuffer_Release, PyObject
 from cpython.memoryview cimport PyMemoryView_FromMemory, PyMemoryView_GET_BUFFER
 from cpython.ref cimport PyObject
 from libc.errno cimport EAGAIN, EINTR, errno
-from libc.math cimport INFINITY
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strcmp, strcspn, strlen
 from posix.unistd cimport close as close_file, read as read_file, write as write_file
 
-from liftbridge._log cimport ATTRIBUTE_IDS, NEW_ID, NO_ID, NUMBER_NEXT, NUMBER_PASSED, crc32c_update
-from liftbridge._log cimport LINKED_BATCH_BYTES, OFFSET_UNKNOWN, partition_of_key
+from liftbridge._log cimport NEW_ID, NO_ID, NUMBER_NEXT, NUMBER_PASSED, crc32c_update
+from liftbridge._log cimport LINKED_BATCH_BYTES, OFFSET_UNKNOWN, RecordEncoder, partition_of_key
 
 cdef extern from "native/shared/clock.h" nogil:
     int64_t wall_clock()
@@ -48,6 +47,7 @@ include "wire/delays.pxi"
 include "wire/jobs.pxi"
 include "wire/appends.pxi"
 include "wire/envelope.pxi"
+include "wire/records.pxi"
 include "wire/reasons.pxi"
 include "wire/nats_headers.pxi"
 include "wire/jetstream.pxi"
@@ -60,8 +60,8 @@ include "wire/poll.pxi"
 include "wire/http2.pxi"
 include "wire/stream.pxi"
 # From NATS to the log
-include "wire/pacing.pxi"
-include "wire/direct.pxi"
+include "wire/copy_marks.pxi"
+include "wire/copies.pxi"
 include "wire/nats.pxi"
 include "wire/incoming.pxi"
 include "wire/progress.pxi"
@@ -80,13 +80,12 @@ include "wire/commit.pxi"
 # Publish calls
 include "wire/ack_decoding.pxi"
 include "wire/batches.pxi"
-include "wire/unacked.pxi"
 include "wire/quota.pxi"
 include "wire/publishers.pxi"
 include "wire/routes.pxi"
 include "wire/checks.pxi"
 include "wire/outgoing.pxi"
-include "wire/copier.pxi"
+include "wire/runs.pxi"
 include "wire/shares.pxi"
 include "wire/lanes.pxi"
 include "wire/part_receiver.pxi"
@@ -96,3 +95,4 @@ include "wire/through_nats.pxi"
 include "wire/waits.pxi"
 include "wire/publish.pxi"
 include "wire/acks.pxi"
+include "wire/old_frames.pxi"

@@ -6,7 +6,8 @@ Instead, reader tasks park in `read_ready`, and the poller runs their callbacks 
 are readable (`native/wire/poll.pxi`). Output is flushed after the last callback, so many clients
 that each send one message cause a single write to NATS.
 
-On systems without epoll, one task per socket does the waiting and runs the same callbacks.
+On systems without epoll, one task per socket does the waiting and runs the same callbacks, and worker threads
+do the syncs.
 
 Invariants:
 * A socket is removed from the poller before `read_ready` returns or raises, and therefore before

@@ -405,8 +405,10 @@ class PublishRequest(_message.Message):
         __slots__ = ()
         PARTITION_ZERO: _ClassVar[PublishRequest.Partitioning]
         PARTITION_BY_KEY: _ClassVar[PublishRequest.Partitioning]
+        PARTITION_SPREAD: _ClassVar[PublishRequest.Partitioning]
     PARTITION_ZERO: PublishRequest.Partitioning
     PARTITION_BY_KEY: PublishRequest.Partitioning
+    PARTITION_SPREAD: PublishRequest.Partitioning
     class HeadersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -948,17 +950,45 @@ class FetchConsumerGroupAssignmentsResponse(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., allCooperative: bool = ..., incomplete: bool = ..., startsStored: bool = ..., startPending: bool = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
-    __slots__ = ("open", "commit", "starts")
+    __slots__ = ("open", "commit", "starts", "positions", "pause", "resume", "confirm", "notices", "clock", "credit", "reads", "released", "cause")
     OPEN_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     STARTS_FIELD_NUMBER: _ClassVar[int]
+    POSITIONS_FIELD_NUMBER: _ClassVar[int]
+    PAUSE_FIELD_NUMBER: _ClassVar[int]
+    RESUME_FIELD_NUMBER: _ClassVar[int]
+    CONFIRM_FIELD_NUMBER: _ClassVar[int]
+    NOTICES_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_FIELD_NUMBER: _ClassVar[int]
+    READS_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
     open: ConsumeOpen
     commit: int
     starts: _containers.RepeatedCompositeFieldContainer[PartitionStart]
-    def __init__(self, open: _Optional[_Union[ConsumeOpen, _Mapping]] = ..., commit: _Optional[int] = ..., starts: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ...) -> None: ...
+    positions: _containers.RepeatedCompositeFieldContainer[PartitionStart]
+    pause: _containers.RepeatedCompositeFieldContainer[PartitionName]
+    resume: _containers.RepeatedCompositeFieldContainer[PartitionName]
+    confirm: bool
+    notices: _containers.RepeatedScalarFieldContainer[int]
+    clock: float
+    credit: int
+    reads: _containers.RepeatedCompositeFieldContainer[PartitionRead]
+    released: _containers.RepeatedCompositeFieldContainer[PartitionName]
+    cause: str
+    def __init__(self, open: _Optional[_Union[ConsumeOpen, _Mapping]] = ..., commit: _Optional[int] = ..., starts: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., pause: _Optional[_Iterable[_Union[PartitionName, _Mapping]]] = ..., resume: _Optional[_Iterable[_Union[PartitionName, _Mapping]]] = ..., confirm: bool = ..., notices: _Optional[_Iterable[int]] = ..., clock: _Optional[float] = ..., credit: _Optional[int] = ..., reads: _Optional[_Iterable[_Union[PartitionRead, _Mapping]]] = ..., released: _Optional[_Iterable[_Union[PartitionName, _Mapping]]] = ..., cause: _Optional[str] = ...) -> None: ...
+
+class PartitionName(_message.Message):
+    __slots__ = ("stream", "partition")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ...) -> None: ...
 
 class ConsumeOpen(_message.Message):
-    __slots__ = ("groupId", "consumerId", "streams", "start", "maxUncommitted", "timeoutMs", "subjects", "keys", "headers", "headerNames")
+    __slots__ = ("groupId", "consumerId", "streams", "start", "maxUncommitted", "timeoutMs", "subjects", "keys", "headers", "headerNames", "concurrency", "session")
     class HeadersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -976,6 +1006,8 @@ class ConsumeOpen(_message.Message):
     KEYS_FIELD_NUMBER: _ClassVar[int]
     HEADERS_FIELD_NUMBER: _ClassVar[int]
     HEADERNAMES_FIELD_NUMBER: _ClassVar[int]
+    CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
     groupId: str
     consumerId: str
     streams: _containers.RepeatedScalarFieldContainer[str]
@@ -986,7 +1018,51 @@ class ConsumeOpen(_message.Message):
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     headers: _containers.ScalarMap[str, bytes]
     headerNames: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, groupId: _Optional[str] = ..., consumerId: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[GroupStart, _Mapping]] = ..., maxUncommitted: _Optional[int] = ..., timeoutMs: _Optional[int] = ..., subjects: _Optional[_Iterable[str]] = ..., keys: _Optional[_Iterable[bytes]] = ..., headers: _Optional[_Mapping[str, bytes]] = ..., headerNames: _Optional[_Iterable[str]] = ...) -> None: ...
+    concurrency: int
+    session: ConsumeSession
+    def __init__(self, groupId: _Optional[str] = ..., consumerId: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., start: _Optional[_Union[GroupStart, _Mapping]] = ..., maxUncommitted: _Optional[int] = ..., timeoutMs: _Optional[int] = ..., subjects: _Optional[_Iterable[str]] = ..., keys: _Optional[_Iterable[bytes]] = ..., headers: _Optional[_Mapping[str, bytes]] = ..., headerNames: _Optional[_Iterable[str]] = ..., concurrency: _Optional[int] = ..., session: _Optional[_Union[ConsumeSession, _Mapping]] = ...) -> None: ...
+
+class ConsumeSession(_message.Message):
+    __slots__ = ("instance", "replace", "resume", "held", "epoch", "leaseEnd")
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    REPLACE_FIELD_NUMBER: _ClassVar[int]
+    RESUME_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    LEASEEND_FIELD_NUMBER: _ClassVar[int]
+    instance: str
+    replace: bool
+    resume: bool
+    held: _containers.RepeatedCompositeFieldContainer[PartitionRead]
+    epoch: int
+    leaseEnd: float
+    def __init__(self, instance: _Optional[str] = ..., replace: bool = ..., resume: bool = ..., held: _Optional[_Iterable[_Union[PartitionRead, _Mapping]]] = ..., epoch: _Optional[int] = ..., leaseEnd: _Optional[float] = ...) -> None: ...
+
+class PartitionRead(_message.Message):
+    __slots__ = ("stream", "partition", "id", "after", "ownStart", "stopPosition", "stopOffset", "created", "stored", "readerState", "revoked")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    OWNSTART_FIELD_NUMBER: _ClassVar[int]
+    STOPPOSITION_FIELD_NUMBER: _ClassVar[int]
+    STOPOFFSET_FIELD_NUMBER: _ClassVar[int]
+    CREATED_FIELD_NUMBER: _ClassVar[int]
+    STORED_FIELD_NUMBER: _ClassVar[int]
+    READERSTATE_FIELD_NUMBER: _ClassVar[int]
+    REVOKED_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    id: int
+    after: int
+    ownStart: bool
+    stopPosition: StopPosition
+    stopOffset: int
+    created: int
+    stored: int
+    readerState: str
+    revoked: bool
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., id: _Optional[int] = ..., after: _Optional[int] = ..., ownStart: bool = ..., stopPosition: _Optional[_Union[StopPosition, str]] = ..., stopOffset: _Optional[int] = ..., created: _Optional[int] = ..., stored: _Optional[int] = ..., readerState: _Optional[str] = ..., revoked: bool = ...) -> None: ...
 
 class PartitionStart(_message.Message):
     __slots__ = ("stream", "partition", "offset")
@@ -999,7 +1075,7 @@ class PartitionStart(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ConsumeResponse(_message.Message):
-    __slots__ = ("id", "kind", "stream", "partition", "gapFirst", "gapNext", "uncoveredSince", "uncoveredUntil", "cause", "records")
+    __slots__ = ("id", "kind", "stream", "partition", "gapFirst", "gapNext", "uncoveredSince", "uncoveredUntil", "cause", "lost", "version", "records", "offset", "created", "readerState", "deletionsRemoved", "leaseEnd", "consumerTimeout", "assignment", "code", "text")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         RECORDS: _ClassVar[ConsumeResponse.Kind]
@@ -1008,12 +1084,30 @@ class ConsumeResponse(_message.Message):
         GAP: _ClassVar[ConsumeResponse.Kind]
         HEARTBEAT: _ClassVar[ConsumeResponse.Kind]
         UNCOVERED: _ClassVar[ConsumeResponse.Kind]
+        PAUSED: _ClassVar[ConsumeResponse.Kind]
+        STORED: _ClassVar[ConsumeResponse.Kind]
+        MEMBERSHIP: _ClassVar[ConsumeResponse.Kind]
+        LOST: _ClassVar[ConsumeResponse.Kind]
+        SUBSCRIBED: _ClassVar[ConsumeResponse.Kind]
+        SKIPPED: _ClassVar[ConsumeResponse.Kind]
+        FINISHED: _ClassVar[ConsumeResponse.Kind]
+        FAILED: _ClassVar[ConsumeResponse.Kind]
+        RETRYING: _ClassVar[ConsumeResponse.Kind]
     RECORDS: ConsumeResponse.Kind
     ASSIGNED: ConsumeResponse.Kind
     REVOKED: ConsumeResponse.Kind
     GAP: ConsumeResponse.Kind
     HEARTBEAT: ConsumeResponse.Kind
     UNCOVERED: ConsumeResponse.Kind
+    PAUSED: ConsumeResponse.Kind
+    STORED: ConsumeResponse.Kind
+    MEMBERSHIP: ConsumeResponse.Kind
+    LOST: ConsumeResponse.Kind
+    SUBSCRIBED: ConsumeResponse.Kind
+    SKIPPED: ConsumeResponse.Kind
+    FINISHED: ConsumeResponse.Kind
+    FAILED: ConsumeResponse.Kind
+    RETRYING: ConsumeResponse.Kind
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     STREAM_FIELD_NUMBER: _ClassVar[int]
@@ -1023,7 +1117,18 @@ class ConsumeResponse(_message.Message):
     UNCOVEREDSINCE_FIELD_NUMBER: _ClassVar[int]
     UNCOVEREDUNTIL_FIELD_NUMBER: _ClassVar[int]
     CAUSE_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    CREATED_FIELD_NUMBER: _ClassVar[int]
+    READERSTATE_FIELD_NUMBER: _ClassVar[int]
+    DELETIONSREMOVED_FIELD_NUMBER: _ClassVar[int]
+    LEASEEND_FIELD_NUMBER: _ClassVar[int]
+    CONSUMERTIMEOUT_FIELD_NUMBER: _ClassVar[int]
+    ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
     id: int
     kind: ConsumeResponse.Kind
     stream: str
@@ -1033,8 +1138,19 @@ class ConsumeResponse(_message.Message):
     uncoveredSince: int
     uncoveredUntil: int
     cause: str
+    lost: _containers.RepeatedCompositeFieldContainer[PartitionName]
+    version: int
     records: _containers.RepeatedCompositeFieldContainer[Record]
-    def __init__(self, id: _Optional[int] = ..., kind: _Optional[_Union[ConsumeResponse.Kind, str]] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., gapFirst: _Optional[int] = ..., gapNext: _Optional[int] = ..., uncoveredSince: _Optional[int] = ..., uncoveredUntil: _Optional[int] = ..., cause: _Optional[str] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ...) -> None: ...
+    offset: int
+    created: int
+    readerState: str
+    deletionsRemoved: bool
+    leaseEnd: float
+    consumerTimeout: float
+    assignment: FetchConsumerGroupAssignmentsResponse
+    code: int
+    text: str
+    def __init__(self, id: _Optional[int] = ..., kind: _Optional[_Union[ConsumeResponse.Kind, str]] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., gapFirst: _Optional[int] = ..., gapNext: _Optional[int] = ..., uncoveredSince: _Optional[int] = ..., uncoveredUntil: _Optional[int] = ..., cause: _Optional[str] = ..., lost: _Optional[_Iterable[_Union[PartitionName, _Mapping]]] = ..., version: _Optional[int] = ..., records: _Optional[_Iterable[_Union[Record, _Mapping]]] = ..., offset: _Optional[int] = ..., created: _Optional[int] = ..., readerState: _Optional[str] = ..., deletionsRemoved: bool = ..., leaseEnd: _Optional[float] = ..., consumerTimeout: _Optional[float] = ..., assignment: _Optional[_Union[FetchConsumerGroupAssignmentsResponse, _Mapping]] = ..., code: _Optional[int] = ..., text: _Optional[str] = ...) -> None: ...
 
 class ReportConsumerGroupCoordinatorRequest(_message.Message):
     __slots__ = ("groupId", "consumerId", "coordinator", "epoch", "instance")

@@ -31,17 +31,19 @@ class Block(_message.Message):
     def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., stream: _Optional[_Union[Stream, _Mapping]] = ..., cursors: _Optional[_Union[Cursors, _Mapping]] = ..., messages: _Optional[_Union[Messages, _Mapping]] = ..., partition_end: _Optional[_Union[PartitionEnd, _Mapping]] = ..., end: _Optional[_Union[End, _Mapping]] = ..., states: _Optional[_Union[States, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., stored_partition: _Optional[_Union[StoredPartition, _Mapping]] = ..., erased: _Optional[_Union[ErasedInStream, _Mapping]] = ...) -> None: ...
 
 class Header(_message.Message):
-    __slots__ = ("created", "cluster_id", "streams")
+    __slots__ = ("created", "cluster_id", "streams", "access")
     CREATED_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     STREAMS_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
     created: int
     cluster_id: str
     streams: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ...) -> None: ...
+    access: bytes
+    def __init__(self, created: _Optional[int] = ..., cluster_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., access: _Optional[bytes] = ...) -> None: ...
 
 class Stream(_message.Message):
-    __slots__ = ("name", "definition", "readonly", "created", "in_effect", "has_all_state", "state_time", "inventory", "limits_are_chosen")
+    __slots__ = ("name", "definition", "readonly", "created", "in_effect", "has_all_state", "state_time", "inventory", "limits_are_chosen", "queues")
     NAME_FIELD_NUMBER: _ClassVar[int]
     DEFINITION_FIELD_NUMBER: _ClassVar[int]
     READONLY_FIELD_NUMBER: _ClassVar[int]
@@ -51,6 +53,7 @@ class Stream(_message.Message):
     STATE_TIME_FIELD_NUMBER: _ClassVar[int]
     INVENTORY_FIELD_NUMBER: _ClassVar[int]
     LIMITS_ARE_CHOSEN_FIELD_NUMBER: _ClassVar[int]
+    QUEUES_FIELD_NUMBER: _ClassVar[int]
     name: str
     definition: bytes
     readonly: _containers.RepeatedScalarFieldContainer[int]
@@ -60,7 +63,22 @@ class Stream(_message.Message):
     state_time: int
     inventory: bytes
     limits_are_chosen: bool
-    def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., created: _Optional[int] = ..., in_effect: _Optional[bytes] = ..., has_all_state: bool = ..., state_time: _Optional[int] = ..., inventory: _Optional[bytes] = ..., limits_are_chosen: bool = ...) -> None: ...
+    queues: _containers.RepeatedCompositeFieldContainer[QueueSettings]
+    def __init__(self, name: _Optional[str] = ..., definition: _Optional[bytes] = ..., readonly: _Optional[_Iterable[int]] = ..., created: _Optional[int] = ..., in_effect: _Optional[bytes] = ..., has_all_state: bool = ..., state_time: _Optional[int] = ..., inventory: _Optional[bytes] = ..., limits_are_chosen: bool = ..., queues: _Optional[_Iterable[_Union[QueueSettings, _Mapping]]] = ...) -> None: ...
+
+class QueueSettings(_message.Message):
+    __slots__ = ("group", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "ordered")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    MAX_DELIVER_FIELD_NUMBER: _ClassVar[int]
+    RETRY_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_RETRY_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    max_deliver: int
+    retry_delay_ms: int
+    max_retry_delay_ms: int
+    ordered: bool
+    def __init__(self, group: _Optional[str] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., ordered: bool = ...) -> None: ...
 
 class State(_message.Message):
     __slots__ = ("partition", "name", "cursor", "queue", "erasures", "ordered_queue", "erasure_history")

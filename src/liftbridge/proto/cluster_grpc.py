@@ -18,6 +18,24 @@ class ClusterServicer(purerpc.Servicer):
     async def HoldUpgrade(self, input_message):
         raise NotImplementedError()
 
+    async def ListAccess(self, input_message):
+        raise NotImplementedError()
+
+    async def ChangeGrants(self, input_message):
+        raise NotImplementedError()
+
+    async def CreateToken(self, input_message):
+        raise NotImplementedError()
+
+    async def RevokeTokens(self, input_message):
+        raise NotImplementedError()
+
+    async def ExportAccess(self, input_message):
+        raise NotImplementedError()
+
+    async def RestoreAccess(self, input_message):
+        raise NotImplementedError()
+
     async def Rebalance(self, input_message):
         raise NotImplementedError()
 
@@ -34,6 +52,9 @@ class ClusterServicer(purerpc.Servicer):
         raise NotImplementedError()
 
     async def FetchInventory(self, input_message):
+        raise NotImplementedError()
+
+    async def CheckAccess(self, input_message):
         raise NotImplementedError()
 
     async def DescribeGroups(self, input_message):
@@ -79,6 +100,12 @@ class ClusterServicer(purerpc.Servicer):
         raise NotImplementedError()
 
     async def PlanStreamEdit(self, input_message):
+        raise NotImplementedError()
+
+    async def EditQueue(self, input_message):
+        raise NotImplementedError()
+
+    async def FetchDefinitions(self, input_message):
         raise NotImplementedError()
 
     async def PurgeStream(self, input_message):
@@ -141,6 +168,60 @@ class ClusterServicer(purerpc.Servicer):
             )
         )
         service_obj.add_method(
+            "ListAccess",
+            self.ListAccess,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.ListAccessRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.ListAccessResponse,
+            )
+        )
+        service_obj.add_method(
+            "ChangeGrants",
+            self.ChangeGrants,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.ChangeGrantsRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.ChangeGrantsResponse,
+            )
+        )
+        service_obj.add_method(
+            "CreateToken",
+            self.CreateToken,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.CreateTokenRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.CreateTokenResponse,
+            )
+        )
+        service_obj.add_method(
+            "RevokeTokens",
+            self.RevokeTokens,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.RevokeTokensRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.RevokeTokensResponse,
+            )
+        )
+        service_obj.add_method(
+            "ExportAccess",
+            self.ExportAccess,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.ExportAccessRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.ExportAccessResponse,
+            )
+        )
+        service_obj.add_method(
+            "RestoreAccess",
+            self.RestoreAccess,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.RestoreAccessRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.RestoreAccessResponse,
+            )
+        )
+        service_obj.add_method(
             "Rebalance",
             self.Rebalance,
             purerpc.RPCSignature(
@@ -192,6 +273,15 @@ class ClusterServicer(purerpc.Servicer):
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.FetchInventoryRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.FetchInventoryResponse,
+            )
+        )
+        service_obj.add_method(
+            "CheckAccess",
+            self.CheckAccess,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.CheckAccessRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.CheckAccessResponse,
             )
         )
         service_obj.add_method(
@@ -330,6 +420,24 @@ class ClusterServicer(purerpc.Servicer):
             )
         )
         service_obj.add_method(
+            "EditQueue",
+            self.EditQueue,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.EditQueueRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.EditQueueResponse,
+            )
+        )
+        service_obj.add_method(
+            "FetchDefinitions",
+            self.FetchDefinitions,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.FetchDefinitionsRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.FetchDefinitionsResponse,
+            )
+        )
+        service_obj.add_method(
             "PurgeStream",
             self.PurgeStream,
             purerpc.RPCSignature(
@@ -405,6 +513,54 @@ class ClusterStub:
                 liftbridge_dot_proto_dot_cluster__pb2.HoldUpgradeResponse,
             )
         )
+        self.ListAccess = self._client.get_method_stub(
+            "ListAccess",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.ListAccessRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.ListAccessResponse,
+            )
+        )
+        self.ChangeGrants = self._client.get_method_stub(
+            "ChangeGrants",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.ChangeGrantsRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.ChangeGrantsResponse,
+            )
+        )
+        self.CreateToken = self._client.get_method_stub(
+            "CreateToken",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.CreateTokenRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.CreateTokenResponse,
+            )
+        )
+        self.RevokeTokens = self._client.get_method_stub(
+            "RevokeTokens",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.RevokeTokensRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.RevokeTokensResponse,
+            )
+        )
+        self.ExportAccess = self._client.get_method_stub(
+            "ExportAccess",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.ExportAccessRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.ExportAccessResponse,
+            )
+        )
+        self.RestoreAccess = self._client.get_method_stub(
+            "RestoreAccess",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.RestoreAccessRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.RestoreAccessResponse,
+            )
+        )
         self.Rebalance = self._client.get_method_stub(
             "Rebalance",
             purerpc.RPCSignature(
@@ -451,6 +607,14 @@ class ClusterStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.FetchInventoryRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.FetchInventoryResponse,
+            )
+        )
+        self.CheckAccess = self._client.get_method_stub(
+            "CheckAccess",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.CheckAccessRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.CheckAccessResponse,
             )
         )
         self.DescribeGroups = self._client.get_method_stub(
@@ -571,6 +735,22 @@ class ClusterStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_cluster__pb2.PlanStreamEditRequest,
                 liftbridge_dot_proto_dot_cluster__pb2.PlanStreamEditResponse,
+            )
+        )
+        self.EditQueue = self._client.get_method_stub(
+            "EditQueue",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.EditQueueRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.EditQueueResponse,
+            )
+        )
+        self.FetchDefinitions = self._client.get_method_stub(
+            "FetchDefinitions",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_cluster__pb2.FetchDefinitionsRequest,
+                liftbridge_dot_proto_dot_cluster__pb2.FetchDefinitionsResponse,
             )
         )
         self.PurgeStream = self._client.get_method_stub(

@@ -18,6 +18,148 @@ ACTIVE: BrokerState
 DRAINING: BrokerState
 REMOVING: BrokerState
 
+class Grant(_message.Message):
+    __slots__ = ("client", "role", "stream", "group", "subject")
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    client: str
+    role: str
+    stream: str
+    group: str
+    subject: str
+    def __init__(self, client: _Optional[str] = ..., role: _Optional[str] = ..., stream: _Optional[str] = ..., group: _Optional[str] = ..., subject: _Optional[str] = ...) -> None: ...
+
+class TokenInfo(_message.Message):
+    __slots__ = ("client", "id", "is_password", "expires", "servers", "is_admin")
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    IS_PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_FIELD_NUMBER: _ClassVar[int]
+    SERVERS_FIELD_NUMBER: _ClassVar[int]
+    IS_ADMIN_FIELD_NUMBER: _ClassVar[int]
+    client: str
+    id: str
+    is_password: bool
+    expires: int
+    servers: _containers.RepeatedScalarFieldContainer[str]
+    is_admin: bool
+    def __init__(self, client: _Optional[str] = ..., id: _Optional[str] = ..., is_password: bool = ..., expires: _Optional[int] = ..., servers: _Optional[_Iterable[str]] = ..., is_admin: bool = ...) -> None: ...
+
+class ListAccessRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListAccessResponse(_message.Message):
+    __slots__ = ("grants", "tokens", "warnings")
+    GRANTS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    grants: _containers.RepeatedCompositeFieldContainer[Grant]
+    tokens: _containers.RepeatedCompositeFieldContainer[TokenInfo]
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[TokenInfo, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class ChangeGrantsRequest(_message.Message):
+    __slots__ = ("add", "remove", "dry_run")
+    ADD_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_FIELD_NUMBER: _ClassVar[int]
+    DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    add: _containers.RepeatedCompositeFieldContainer[Grant]
+    remove: _containers.RepeatedCompositeFieldContainer[Grant]
+    dry_run: bool
+    def __init__(self, add: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., remove: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., dry_run: bool = ...) -> None: ...
+
+class ChangeGrantsResponse(_message.Message):
+    __slots__ = ("added", "removed", "warnings")
+    ADDED_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    added: int
+    removed: int
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, added: _Optional[int] = ..., removed: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class CreateTokenRequest(_message.Message):
+    __slots__ = ("client", "hash", "expires")
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    HASH_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_FIELD_NUMBER: _ClassVar[int]
+    client: str
+    hash: str
+    expires: int
+    def __init__(self, client: _Optional[str] = ..., hash: _Optional[str] = ..., expires: _Optional[int] = ...) -> None: ...
+
+class CreateTokenResponse(_message.Message):
+    __slots__ = ("warnings",)
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class RevokeTokensRequest(_message.Message):
+    __slots__ = ("client", "id", "successor", "grace_seconds")
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSOR_FIELD_NUMBER: _ClassVar[int]
+    GRACE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    client: str
+    id: str
+    successor: str
+    grace_seconds: int
+    def __init__(self, client: _Optional[str] = ..., id: _Optional[str] = ..., successor: _Optional[str] = ..., grace_seconds: _Optional[int] = ...) -> None: ...
+
+class RevokeTokensResponse(_message.Message):
+    __slots__ = ("ids", "warnings", "granted_admin")
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    GRANTED_ADMIN_FIELD_NUMBER: _ClassVar[int]
+    ids: _containers.RepeatedScalarFieldContainer[str]
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    granted_admin: bool
+    def __init__(self, ids: _Optional[_Iterable[str]] = ..., warnings: _Optional[_Iterable[str]] = ..., granted_admin: bool = ...) -> None: ...
+
+class StoredToken(_message.Message):
+    __slots__ = ("line", "of_file")
+    LINE_FIELD_NUMBER: _ClassVar[int]
+    OF_FILE_FIELD_NUMBER: _ClassVar[int]
+    line: str
+    of_file: bool
+    def __init__(self, line: _Optional[str] = ..., of_file: bool = ...) -> None: ...
+
+class StoredAccess(_message.Message):
+    __slots__ = ("grants", "tokens")
+    GRANTS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    grants: _containers.RepeatedCompositeFieldContainer[Grant]
+    tokens: _containers.RepeatedCompositeFieldContainer[StoredToken]
+    def __init__(self, grants: _Optional[_Iterable[_Union[Grant, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[StoredToken, _Mapping]]] = ...) -> None: ...
+
+class ExportAccessRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ExportAccessResponse(_message.Message):
+    __slots__ = ("access", "warnings")
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    access: StoredAccess
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, access: _Optional[_Union[StoredAccess, _Mapping]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class RestoreAccessRequest(_message.Message):
+    __slots__ = ("access",)
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
+    access: StoredAccess
+    def __init__(self, access: _Optional[_Union[StoredAccess, _Mapping]] = ...) -> None: ...
+
+class RestoreAccessResponse(_message.Message):
+    __slots__ = ("warnings",)
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class StatusRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
@@ -160,7 +302,7 @@ class PlacementRisk(_message.Message):
     def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., advice: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[PlacementRisk.Partition, _Mapping]]] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("cluster_id", "controller", "brokers", "streams", "partitions", "offline", "under_min_isr", "under_replicated", "moving", "troubled", "feature_level", "rebalancing", "failing", "risks", "stuck_groups", "upgrade")
+    __slots__ = ("cluster_id", "controller", "brokers", "streams", "partitions", "offline", "under_min_isr", "under_replicated", "moving", "troubled", "feature_level", "rebalancing", "failing", "risks", "stuck_groups", "upgrade", "stores_access")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     CONTROLLER_FIELD_NUMBER: _ClassVar[int]
     BROKERS_FIELD_NUMBER: _ClassVar[int]
@@ -177,6 +319,7 @@ class StatusResponse(_message.Message):
     RISKS_FIELD_NUMBER: _ClassVar[int]
     STUCK_GROUPS_FIELD_NUMBER: _ClassVar[int]
     UPGRADE_FIELD_NUMBER: _ClassVar[int]
+    STORES_ACCESS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     controller: str
     brokers: _containers.RepeatedCompositeFieldContainer[BrokerStatus]
@@ -193,7 +336,8 @@ class StatusResponse(_message.Message):
     risks: _containers.RepeatedCompositeFieldContainer[PlacementRisk]
     stuck_groups: _containers.RepeatedCompositeFieldContainer[StuckGroup]
     upgrade: UpgradeStatus
-    def __init__(self, cluster_id: _Optional[str] = ..., controller: _Optional[str] = ..., brokers: _Optional[_Iterable[_Union[BrokerStatus, _Mapping]]] = ..., streams: _Optional[int] = ..., partitions: _Optional[int] = ..., offline: _Optional[int] = ..., under_min_isr: _Optional[int] = ..., under_replicated: _Optional[int] = ..., moving: _Optional[int] = ..., troubled: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., feature_level: _Optional[int] = ..., rebalancing: bool = ..., failing: _Optional[int] = ..., risks: _Optional[_Iterable[_Union[PlacementRisk, _Mapping]]] = ..., stuck_groups: _Optional[_Iterable[_Union[StuckGroup, _Mapping]]] = ..., upgrade: _Optional[_Union[UpgradeStatus, _Mapping]] = ...) -> None: ...
+    stores_access: bool
+    def __init__(self, cluster_id: _Optional[str] = ..., controller: _Optional[str] = ..., brokers: _Optional[_Iterable[_Union[BrokerStatus, _Mapping]]] = ..., streams: _Optional[int] = ..., partitions: _Optional[int] = ..., offline: _Optional[int] = ..., under_min_isr: _Optional[int] = ..., under_replicated: _Optional[int] = ..., moving: _Optional[int] = ..., troubled: _Optional[_Iterable[_Union[PartitionStatus, _Mapping]]] = ..., feature_level: _Optional[int] = ..., rebalancing: bool = ..., failing: _Optional[int] = ..., risks: _Optional[_Iterable[_Union[PlacementRisk, _Mapping]]] = ..., stuck_groups: _Optional[_Iterable[_Union[StuckGroup, _Mapping]]] = ..., upgrade: _Optional[_Union[UpgradeStatus, _Mapping]] = ..., stores_access: bool = ...) -> None: ...
 
 class UpgradeStatus(_message.Message):
     __slots__ = ("finished", "feature_level", "rollback_version", "outdated", "held", "finish_time", "disabled")
@@ -346,6 +490,36 @@ class AddPartitionsResponse(_message.Message):
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
     warnings: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class CheckAccessRequest(_message.Message):
+    __slots__ = ("client", "action", "stream", "group", "subject")
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    ACTION_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    client: str
+    action: str
+    stream: str
+    group: str
+    subject: str
+    def __init__(self, client: _Optional[str] = ..., action: _Optional[str] = ..., stream: _Optional[str] = ..., group: _Optional[str] = ..., subject: _Optional[str] = ...) -> None: ...
+
+class AccessDecision(_message.Message):
+    __slots__ = ("rpc", "allowed", "reason")
+    RPC_FIELD_NUMBER: _ClassVar[int]
+    ALLOWED_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    rpc: str
+    allowed: bool
+    reason: str
+    def __init__(self, rpc: _Optional[str] = ..., allowed: bool = ..., reason: _Optional[str] = ...) -> None: ...
+
+class CheckAccessResponse(_message.Message):
+    __slots__ = ("decisions",)
+    DECISIONS_FIELD_NUMBER: _ClassVar[int]
+    decisions: _containers.RepeatedCompositeFieldContainer[AccessDecision]
+    def __init__(self, decisions: _Optional[_Iterable[_Union[AccessDecision, _Mapping]]] = ...) -> None: ...
 
 class DescribeStreamsRequest(_message.Message):
     __slots__ = ("streams", "omit_oldest_time")
@@ -540,14 +714,96 @@ class EditStreamRequest(_message.Message):
     def __init__(self, stream: _Optional[str] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., reset: _Optional[_Iterable[str]] = ..., add_subjects: _Optional[_Iterable[str]] = ..., remove_subjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class EditStreamResponse(_message.Message):
-    __slots__ = ("settings", "subjects", "warnings")
+    __slots__ = ("settings", "subjects", "warnings", "unchanged")
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    UNCHANGED_FIELD_NUMBER: _ClassVar[int]
     settings: StreamSettings
     subjects: _containers.RepeatedScalarFieldContainer[str]
     warnings: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., subjects: _Optional[_Iterable[str]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+    unchanged: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., subjects: _Optional[_Iterable[str]] = ..., warnings: _Optional[_Iterable[str]] = ..., unchanged: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class QueueSettings(_message.Message):
+    __slots__ = ("group", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "ordered")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    MAX_DELIVER_FIELD_NUMBER: _ClassVar[int]
+    RETRY_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_RETRY_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    max_deliver: int
+    retry_delay_ms: int
+    max_retry_delay_ms: int
+    ordered: bool
+    def __init__(self, group: _Optional[str] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., ordered: bool = ...) -> None: ...
+
+class EditQueueRequest(_message.Message):
+    __slots__ = ("stream", "settings", "reset")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    RESET_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    settings: QueueSettings
+    reset: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, stream: _Optional[str] = ..., settings: _Optional[_Union[QueueSettings, _Mapping]] = ..., reset: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class EditQueueResponse(_message.Message):
+    __slots__ = ("changed",)
+    CHANGED_FIELD_NUMBER: _ClassVar[int]
+    changed: bool
+    def __init__(self, changed: bool = ...) -> None: ...
+
+class FetchDefinitionsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class StreamDefinition(_message.Message):
+    __slots__ = ("name", "subjects", "group", "partitions", "replication_factor", "in_effect", "stored", "source", "source_stream", "follows_subjects")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    REPLICATION_FACTOR_FIELD_NUMBER: _ClassVar[int]
+    IN_EFFECT_FIELD_NUMBER: _ClassVar[int]
+    STORED_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_STREAM_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    subjects: _containers.RepeatedScalarFieldContainer[str]
+    group: str
+    partitions: int
+    replication_factor: int
+    in_effect: StreamSettings
+    stored: StreamSettings
+    source: str
+    source_stream: str
+    follows_subjects: bool
+    def __init__(self, name: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ..., group: _Optional[str] = ..., partitions: _Optional[int] = ..., replication_factor: _Optional[int] = ..., in_effect: _Optional[_Union[StreamSettings, _Mapping]] = ..., stored: _Optional[_Union[StreamSettings, _Mapping]] = ..., source: _Optional[str] = ..., source_stream: _Optional[str] = ..., follows_subjects: bool = ...) -> None: ...
+
+class QueueDefinition(_message.Message):
+    __slots__ = ("stream", "group", "settings")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    group: str
+    settings: QueueSettings
+    def __init__(self, stream: _Optional[str] = ..., group: _Optional[str] = ..., settings: _Optional[_Union[QueueSettings, _Mapping]] = ...) -> None: ...
+
+class FetchDefinitionsResponse(_message.Message):
+    __slots__ = ("streams", "servers", "queues", "can_edit_queues")
+    STREAMS_FIELD_NUMBER: _ClassVar[int]
+    SERVERS_FIELD_NUMBER: _ClassVar[int]
+    QUEUES_FIELD_NUMBER: _ClassVar[int]
+    CAN_EDIT_QUEUES_FIELD_NUMBER: _ClassVar[int]
+    streams: _containers.RepeatedCompositeFieldContainer[StreamDefinition]
+    servers: int
+    queues: _containers.RepeatedCompositeFieldContainer[QueueDefinition]
+    can_edit_queues: bool
+    def __init__(self, streams: _Optional[_Iterable[_Union[StreamDefinition, _Mapping]]] = ..., servers: _Optional[int] = ..., queues: _Optional[_Iterable[_Union[QueueDefinition, _Mapping]]] = ..., can_edit_queues: bool = ...) -> None: ...
 
 class PlanStreamEditRequest(_message.Message):
     __slots__ = ("stream", "settings", "reset")

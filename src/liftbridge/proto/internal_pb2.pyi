@@ -37,6 +37,7 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CHANGE_MEMBERS: _ClassVar[OperationKind]
     SKIP_MESSAGE: _ClassVar[OperationKind]
     CLEAR_SKIPS: _ClassVar[OperationKind]
+    CHANGE_SUBSCRIPTIONS: _ClassVar[OperationKind]
     REGISTER_BROKER: _ClassVar[OperationKind]
     FENCE_BROKER: _ClassVar[OperationKind]
     UNFENCE_BROKER: _ClassVar[OperationKind]
@@ -46,7 +47,9 @@ class OperationKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BALANCE: _ClassVar[OperationKind]
     ADMIT_BROKER: _ClassVar[OperationKind]
     FINISH_UPGRADE: _ClassVar[OperationKind]
+    CHANGE_ACCESS: _ClassVar[OperationKind]
     FENCE_KEYS: _ClassVar[OperationKind]
+    EDIT_QUEUE: _ClassVar[OperationKind]
 OPERATION_UNSPECIFIED: OperationKind
 CREATE_STREAM: OperationKind
 DELETE_STREAM: OperationKind
@@ -75,6 +78,7 @@ RELEASE_PARTITIONS: OperationKind
 CHANGE_MEMBERS: OperationKind
 SKIP_MESSAGE: OperationKind
 CLEAR_SKIPS: OperationKind
+CHANGE_SUBSCRIPTIONS: OperationKind
 REGISTER_BROKER: OperationKind
 FENCE_BROKER: OperationKind
 UNFENCE_BROKER: OperationKind
@@ -84,7 +88,9 @@ MARK_BROKER: OperationKind
 BALANCE: OperationKind
 ADMIT_BROKER: OperationKind
 FINISH_UPGRADE: OperationKind
+CHANGE_ACCESS: OperationKind
 FENCE_KEYS: OperationKind
+EDIT_QUEUE: OperationKind
 
 class ServerState(_message.Message):
     __slots__ = ("server_id", "cluster_id", "crc")
@@ -248,6 +254,32 @@ class EditStream(_message.Message):
     key_fence: int
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., reset: _Optional[_Iterable[str]] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., add_subjects: _Optional[_Iterable[str]] = ..., remove_subjects: _Optional[_Iterable[str]] = ..., key_fence: _Optional[int] = ...) -> None: ...
 
+class QueueSettings(_message.Message):
+    __slots__ = ("group", "max_deliver", "retry_delay_ms", "max_retry_delay_ms", "ordered")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    MAX_DELIVER_FIELD_NUMBER: _ClassVar[int]
+    RETRY_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    MAX_RETRY_DELAY_MS_FIELD_NUMBER: _ClassVar[int]
+    ORDERED_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    max_deliver: int
+    retry_delay_ms: int
+    max_retry_delay_ms: int
+    ordered: bool
+    def __init__(self, group: _Optional[str] = ..., max_deliver: _Optional[int] = ..., retry_delay_ms: _Optional[int] = ..., max_retry_delay_ms: _Optional[int] = ..., ordered: bool = ...) -> None: ...
+
+class EditQueue(_message.Message):
+    __slots__ = ("name", "stream_id", "settings", "reset")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    RESET_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    stream_id: bytes
+    settings: QueueSettings
+    reset: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., settings: _Optional[_Union[QueueSettings, _Mapping]] = ..., reset: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class FenceKeys(_message.Message):
     __slots__ = ("name", "stream_id", "lifts")
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -355,7 +387,7 @@ class GiveUpOffsets(_message.Message):
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Union[OffsetRange, _Mapping]] = ..., leader_epoch: _Optional[int] = ...) -> None: ...
 
 class JoinGroup(_message.Message):
-    __slots__ = ("group_id", "consumer_id", "streams", "coordinator", "instance", "replaced", "handover_timeout_ms", "work_timeout_ms")
+    __slots__ = ("group_id", "consumer_id", "streams", "coordinator", "instance", "replaced", "handover_timeout_ms", "work_timeout_ms", "patterns", "client")
     GROUP_ID_FIELD_NUMBER: _ClassVar[int]
     CONSUMER_ID_FIELD_NUMBER: _ClassVar[int]
     STREAMS_FIELD_NUMBER: _ClassVar[int]
@@ -364,6 +396,8 @@ class JoinGroup(_message.Message):
     REPLACED_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     WORK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    PATTERNS_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
     group_id: str
     consumer_id: str
     streams: _containers.RepeatedScalarFieldContainer[str]
@@ -372,7 +406,23 @@ class JoinGroup(_message.Message):
     replaced: int
     handover_timeout_ms: int
     work_timeout_ms: int
-    def __init__(self, group_id: _Optional[str] = ..., consumer_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., coordinator: _Optional[str] = ..., instance: _Optional[str] = ..., replaced: _Optional[int] = ..., handover_timeout_ms: _Optional[int] = ..., work_timeout_ms: _Optional[int] = ...) -> None: ...
+    patterns: _containers.RepeatedScalarFieldContainer[str]
+    client: str
+    def __init__(self, group_id: _Optional[str] = ..., consumer_id: _Optional[str] = ..., streams: _Optional[_Iterable[str]] = ..., coordinator: _Optional[str] = ..., instance: _Optional[str] = ..., replaced: _Optional[int] = ..., handover_timeout_ms: _Optional[int] = ..., work_timeout_ms: _Optional[int] = ..., patterns: _Optional[_Iterable[str]] = ..., client: _Optional[str] = ...) -> None: ...
+
+class ChangeSubscriptions(_message.Message):
+    __slots__ = ("group_id", "consumer_id", "joined", "added", "removed")
+    GROUP_ID_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_ID_FIELD_NUMBER: _ClassVar[int]
+    JOINED_FIELD_NUMBER: _ClassVar[int]
+    ADDED_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
+    group_id: str
+    consumer_id: str
+    joined: int
+    added: _containers.RepeatedScalarFieldContainer[str]
+    removed: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, group_id: _Optional[str] = ..., consumer_id: _Optional[str] = ..., joined: _Optional[int] = ..., added: _Optional[_Iterable[str]] = ..., removed: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RevokedPartition(_message.Message):
     __slots__ = ("stream", "partition", "epoch")
@@ -815,7 +865,7 @@ class PartitionState(_message.Message):
     def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ..., given_up: _Optional[_Iterable[_Union[OffsetRange, _Mapping]]] = ..., erased_keys: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Union[Deletions, _Mapping]] = ..., gaps: _Optional[_Union[NatsGaps, _Mapping]] = ..., erased_earlier: _Optional[bytes] = ..., erased_whole_keys: _Optional[bytes] = ..., erased_inherited: _Optional[bytes] = ...) -> None: ...
 
 class StreamState(_message.Message):
-    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas", "key_fence", "earlier_counts", "skips")
+    __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects", "wanted_replicas", "key_fence", "earlier_counts", "skips", "queues", "created_index")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -834,6 +884,8 @@ class StreamState(_message.Message):
     KEY_FENCE_FIELD_NUMBER: _ClassVar[int]
     EARLIER_COUNTS_FIELD_NUMBER: _ClassVar[int]
     SKIPS_FIELD_NUMBER: _ClassVar[int]
+    QUEUES_FIELD_NUMBER: _ClassVar[int]
+    CREATED_INDEX_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     group: str
@@ -852,7 +904,9 @@ class StreamState(_message.Message):
     key_fence: int
     earlier_counts: _containers.RepeatedScalarFieldContainer[int]
     skips: _containers.RepeatedCompositeFieldContainer[SkippedMessage]
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., promoted_state_ns: _Optional[int] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ..., wanted_replicas: _Optional[int] = ..., key_fence: _Optional[int] = ..., earlier_counts: _Optional[_Iterable[int]] = ..., skips: _Optional[_Iterable[_Union[SkippedMessage, _Mapping]]] = ...) -> None: ...
+    queues: _containers.RepeatedCompositeFieldContainer[QueueSettings]
+    created_index: int
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., group: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., creation_ns: _Optional[int] = ..., settings: _Optional[_Union[StreamSettings, _Mapping]] = ..., partitions: _Optional[_Iterable[_Union[PartitionState, _Mapping]]] = ..., resume_all: bool = ..., mirror: _Optional[_Union[Mirror, _Mapping]] = ..., promoted_at: _Optional[_Iterable[int]] = ..., promoted_state_ns: _Optional[int] = ..., guarantees: _Optional[_Union[Guarantees, _Mapping]] = ..., after_deletion: _Optional[int] = ..., more_subjects: _Optional[_Iterable[str]] = ..., wanted_replicas: _Optional[int] = ..., key_fence: _Optional[int] = ..., earlier_counts: _Optional[_Iterable[int]] = ..., skips: _Optional[_Iterable[_Union[SkippedMessage, _Mapping]]] = ..., queues: _Optional[_Iterable[_Union[QueueSettings, _Mapping]]] = ..., created_index: _Optional[int] = ...) -> None: ...
 
 class Mirror(_message.Message):
     __slots__ = ("source", "stream", "creation_ns", "stopped", "checks", "followed")
@@ -986,7 +1040,7 @@ class GroupSubscription(_message.Message):
     def __init__(self, stream: _Optional[int] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class GroupMember(_message.Message):
-    __slots__ = ("consumer_id", "joined", "subscriptions", "instance", "handover_timeout_ms", "revoked", "work_timeout_ms")
+    __slots__ = ("consumer_id", "joined", "subscriptions", "instance", "handover_timeout_ms", "revoked", "work_timeout_ms", "patterns", "client")
     CONSUMER_ID_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     SUBSCRIPTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -994,6 +1048,8 @@ class GroupMember(_message.Message):
     HANDOVER_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_FIELD_NUMBER: _ClassVar[int]
     WORK_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    PATTERNS_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
     consumer_id: str
     joined: int
     subscriptions: _containers.RepeatedCompositeFieldContainer[GroupSubscription]
@@ -1001,7 +1057,9 @@ class GroupMember(_message.Message):
     handover_timeout_ms: int
     revoked: _containers.RepeatedCompositeFieldContainer[RevokedPartition]
     work_timeout_ms: int
-    def __init__(self, consumer_id: _Optional[str] = ..., joined: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[GroupSubscription, _Mapping]]] = ..., instance: _Optional[str] = ..., handover_timeout_ms: _Optional[int] = ..., revoked: _Optional[_Iterable[_Union[RevokedPartition, _Mapping]]] = ..., work_timeout_ms: _Optional[int] = ...) -> None: ...
+    patterns: _containers.RepeatedScalarFieldContainer[str]
+    client: str
+    def __init__(self, consumer_id: _Optional[str] = ..., joined: _Optional[int] = ..., subscriptions: _Optional[_Iterable[_Union[GroupSubscription, _Mapping]]] = ..., instance: _Optional[str] = ..., handover_timeout_ms: _Optional[int] = ..., revoked: _Optional[_Iterable[_Union[RevokedPartition, _Mapping]]] = ..., work_timeout_ms: _Optional[int] = ..., patterns: _Optional[_Iterable[str]] = ..., client: _Optional[str] = ...) -> None: ...
 
 class GroupState(_message.Message):
     __slots__ = ("group_id", "coordinator", "epoch", "streams", "members")
@@ -1026,7 +1084,7 @@ class NotedDeletion(_message.Message):
     def __init__(self, name: _Optional[str] = ..., index: _Optional[int] = ...) -> None: ...
 
 class ClusterSnapshot(_message.Message):
-    __slots__ = ("version", "applied_index", "streams", "deleted_stream_ids", "groups", "brokers", "feature_level", "balancing", "deletions", "upgraded_index")
+    __slots__ = ("version", "applied_index", "streams", "deleted_stream_ids", "groups", "brokers", "feature_level", "balancing", "deletions", "upgraded_index", "grants", "tokens")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     STREAMS_FIELD_NUMBER: _ClassVar[int]
@@ -1037,6 +1095,8 @@ class ClusterSnapshot(_message.Message):
     BALANCING_FIELD_NUMBER: _ClassVar[int]
     DELETIONS_FIELD_NUMBER: _ClassVar[int]
     UPGRADED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    GRANTS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
     version: int
     applied_index: int
     streams: _containers.RepeatedCompositeFieldContainer[StreamState]
@@ -1047,7 +1107,67 @@ class ClusterSnapshot(_message.Message):
     balancing: bool
     deletions: _containers.RepeatedCompositeFieldContainer[NotedDeletion]
     upgraded_index: int
-    def __init__(self, version: _Optional[int] = ..., applied_index: _Optional[int] = ..., streams: _Optional[_Iterable[_Union[StreamState, _Mapping]]] = ..., deleted_stream_ids: _Optional[_Iterable[bytes]] = ..., groups: _Optional[_Iterable[_Union[GroupState, _Mapping]]] = ..., brokers: _Optional[_Iterable[_Union[BrokerRecord, _Mapping]]] = ..., feature_level: _Optional[int] = ..., balancing: bool = ..., deletions: _Optional[_Iterable[_Union[NotedDeletion, _Mapping]]] = ..., upgraded_index: _Optional[int] = ...) -> None: ...
+    grants: _containers.RepeatedCompositeFieldContainer[StoredGrant]
+    tokens: _containers.RepeatedCompositeFieldContainer[StoredToken]
+    def __init__(self, version: _Optional[int] = ..., applied_index: _Optional[int] = ..., streams: _Optional[_Iterable[_Union[StreamState, _Mapping]]] = ..., deleted_stream_ids: _Optional[_Iterable[bytes]] = ..., groups: _Optional[_Iterable[_Union[GroupState, _Mapping]]] = ..., brokers: _Optional[_Iterable[_Union[BrokerRecord, _Mapping]]] = ..., feature_level: _Optional[int] = ..., balancing: bool = ..., deletions: _Optional[_Iterable[_Union[NotedDeletion, _Mapping]]] = ..., upgraded_index: _Optional[int] = ..., grants: _Optional[_Iterable[_Union[StoredGrant, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[StoredToken, _Mapping]]] = ...) -> None: ...
+
+class StoredGrant(_message.Message):
+    __slots__ = ("client", "role", "stream", "group", "subject")
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    ROLE_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    client: str
+    role: str
+    stream: str
+    group: str
+    subject: str
+    def __init__(self, client: _Optional[str] = ..., role: _Optional[str] = ..., stream: _Optional[str] = ..., group: _Optional[str] = ..., subject: _Optional[str] = ...) -> None: ...
+
+class StoredToken(_message.Message):
+    __slots__ = ("line", "of_file")
+    LINE_FIELD_NUMBER: _ClassVar[int]
+    OF_FILE_FIELD_NUMBER: _ClassVar[int]
+    line: str
+    of_file: bool
+    def __init__(self, line: _Optional[str] = ..., of_file: bool = ...) -> None: ...
+
+class ChangeAccess(_message.Message):
+    __slots__ = ("add", "remove", "tokens", "time", "caller", "peer")
+    ADD_FIELD_NUMBER: _ClassVar[int]
+    REMOVE_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    add: _containers.RepeatedCompositeFieldContainer[StoredGrant]
+    remove: _containers.RepeatedCompositeFieldContainer[StoredGrant]
+    tokens: _containers.RepeatedCompositeFieldContainer[StoredToken]
+    time: int
+    caller: str
+    peer: str
+    def __init__(self, add: _Optional[_Iterable[_Union[StoredGrant, _Mapping]]] = ..., remove: _Optional[_Iterable[_Union[StoredGrant, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[StoredToken, _Mapping]]] = ..., time: _Optional[int] = ..., caller: _Optional[str] = ..., peer: _Optional[str] = ...) -> None: ...
+
+class AccessRequest(_message.Message):
+    __slots__ = ("index", "with_file_tokens")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    WITH_FILE_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    with_file_tokens: bool
+    def __init__(self, index: _Optional[int] = ..., with_file_tokens: bool = ...) -> None: ...
+
+class AccessReport(_message.Message):
+    __slots__ = ("is_current", "authorizes", "accepts_tokens", "file_tokens")
+    IS_CURRENT_FIELD_NUMBER: _ClassVar[int]
+    AUTHORIZES_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    FILE_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    is_current: bool
+    authorizes: bool
+    accepts_tokens: bool
+    file_tokens: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, is_current: bool = ..., authorizes: bool = ..., accepts_tokens: bool = ..., file_tokens: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Cursor(_message.Message):
     __slots__ = ("stream", "partition", "cursor_id", "offset", "stream_id", "after_deletion", "copied")

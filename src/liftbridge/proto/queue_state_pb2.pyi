@@ -252,7 +252,7 @@ class StoreAnswer(_message.Message):
     def __init__(self, outcome: _Optional[_Union[StoreAnswer.Outcome, str]] = ..., parts: _Optional[_Mapping[str, bytes]] = ..., names: _Optional[_Iterable[_Union[Name, _Mapping]]] = ..., added: bool = ...) -> None: ...
 
 class LettersRequest(_message.Message):
-    __slots__ = ("stream", "stream_id", "queue", "since", "until", "most", "letters", "offsets", "job")
+    __slots__ = ("stream", "stream_id", "queue", "since", "until", "most", "letters", "offsets", "job", "more")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     QUEUE_FIELD_NUMBER: _ClassVar[int]
@@ -262,6 +262,7 @@ class LettersRequest(_message.Message):
     LETTERS_FIELD_NUMBER: _ClassVar[int]
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     JOB_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
     stream: str
     stream_id: bytes
     queue: str
@@ -271,7 +272,8 @@ class LettersRequest(_message.Message):
     letters: _containers.RepeatedScalarFieldContainer[bytes]
     offsets: _containers.RepeatedScalarFieldContainer[int]
     job: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, stream: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., queue: _Optional[str] = ..., since: _Optional[int] = ..., until: _Optional[int] = ..., most: _Optional[int] = ..., letters: _Optional[_Iterable[bytes]] = ..., offsets: _Optional[_Iterable[int]] = ..., job: _Optional[_Iterable[int]] = ...) -> None: ...
+    more: bool
+    def __init__(self, stream: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., queue: _Optional[str] = ..., since: _Optional[int] = ..., until: _Optional[int] = ..., most: _Optional[int] = ..., letters: _Optional[_Iterable[bytes]] = ..., offsets: _Optional[_Iterable[int]] = ..., job: _Optional[_Iterable[int]] = ..., more: bool = ...) -> None: ...
 
 class LettersAnswer(_message.Message):
     __slots__ = ("next", "offsets", "jobs", "letters", "reasons", "deliveries", "timestamps")

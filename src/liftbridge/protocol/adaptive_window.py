@@ -131,6 +131,14 @@ class AdaptiveWindow:
             rate = size / max(seconds, _MIN_BURST_SECONDS)
             self._size = max(self._size, self._clamp(int(rate * _ALLOWANCE_SECONDS)))
 
+    def on_round(self, size: int, sent: float, began: float, ended: float) -> None:
+        """Report `size` bytes that were `sent` between two probes, and when those were answered."""
+        self.on_idle_round_trip(began - sent)
+        self.begin_probe(began - self.round_trip)
+        self.on_delivered(size, began)  # dated at its start, a slow round does not count as recent
+        self.end_probe(ended)
+        self.on_burst(size, ended - began)
+
     def on_idle_round_trip(self, seconds: float) -> None:
         """Report a round trip that was measured without a probe, such as that of a handshake."""
         for window in self, self._opposite:

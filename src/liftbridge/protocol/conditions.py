@@ -81,14 +81,20 @@ class StatusCondition(enum.Enum):
     CERTIFICATE_REFUSED = SERVER, FAULT, "a new certificate that it cannot use", _CORRECT_FILE
     MIRROR_SOURCES = SERVER, FAULT, "a file of mirror sources that it cannot use", "correct the file"
 
-    NATS_DOWN = SERVER | PARTITION, FAULT, "no connection to NATS"
+    NATS_DOWN = (SERVER | PARTITION, FAULT, "no connection to NATS",
+        "check NATS. gRPC publishes go on, except to subjects and load-balance groups")
     NATS_REFUSED = SERVER | PARTITION, FAULT, "subjects that NATS refuses"
     NATS_PATH = (SERVER, FAULT, "no path through NATS from another server",
         "check the routes between the NATS servers")
     NATS_GAP = SERVER, WARNING, "a recent period in which it may have missed messages from NATS"
-    NATS_SLOW_SUBSCRIBER = (SERVER, WARNING, "messages or acks that a slow NATS subscriber holds back",
-        "stop that subscriber or make it faster. NATS lists it first under `/connz?sort=pending` on its "
-        "monitoring port, and logs `Slow Consumer` when it disconnects it")
+    NATS_SLOW_SUBSCRIBER = (SERVER, WARNING, "acks that NATS takes too slowly",
+        "look for a NATS publisher that does not read its acks, which NATS lists first under "
+        "`/connz?sort=pending` on its monitoring port")
+    NATS_COPIES_BEHIND = (SERVER, WARNING, "copies for NATS subscribers that are more than ten seconds late",
+        "if NATS works, look for a slow subscriber, which NATS lists first under `/connz?sort=pending` on "
+        "its monitoring port")
+    NATS_COPIES_LOST = (SERVER, WARNING, "recent messages that it could not copy to NATS",
+        "subscribers have to read the stream, unless retention or damage has removed them")
 
     DISK_FULL = SERVER | PARTITION, FAULT, "a full disk", "free some space"
     DISK_FAILED = SERVER, FAULT, "a disk on which a test write has failed", "check the disk"

@@ -11,6 +11,12 @@ from liftbridge.protocol.names import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LE
 # consume the dead-letter stream, and the TTL would make it expire after a restore.
 _TIMING_HEADERS = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
 _MAX_DIGITS = 19
+EXEC_SUBJECT_PREFIX = "_exec.dead."
+
+
+def is_exec_dead_letters(name: str, subject: str) -> bool:
+    """Return whether a name and a subject are those with which `--exec` creates a dead-letter stream."""
+    return name.endswith(DEAD_LETTER_SUFFIX) and subject.startswith(EXEC_SUBJECT_PREFIX)
 
 
 class StoredMessage(Protocol):

@@ -75,6 +75,11 @@ class FeatureLevel(IntEnum):
 
     # Release 0.10.0.
     SAFE_DEFAULTS = 11  # commits need a majority, new streams can grow, and no age limit is implied
+    QUEUE_SETTINGS = 11  # the metadata has the settings that operators give to queues
+    STORED_PARTS = 11  # servers forward published messages in their stored form
+    RECORDED_COPIES = 11  # every leader can confirm that it has stored the NATS copies of other streams
+    STORED_ACCESS = 11  # the metadata has tokens and grants
+    GROUP_PATTERNS = 11  # members of groups can read patterns, and streams have the index of their creation
 
     # The level of this version.
     CURRENT = 11

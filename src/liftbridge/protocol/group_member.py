@@ -1,10 +1,10 @@
 """A member of a consumer group, as a state machine without I/O.
 
-`group_loop.py` drives it for the Python `Consumer` and for the server's `Consume` call. In outline:
+The server's `Consume` call (`broker/groups/consume/call.py`) drives it. In outline:
 
     member.on_joined(join(...))
     while True:
-        request = member.next_heartbeat(now, max_wait)
+        request = member.next_heartbeat(now)
         for owned in member.on_assignment(send(request), sent, now):   # or member.on_heartbeat_failed(...)
             start a task that does this:
                 last = member.open(owned, created, fetch_cursor(...))
@@ -16,17 +16,16 @@ The coordinator's rules for a handover are in `core/metadata/groups.py`.
 
 Invariants:
 - A partition is reported as released, or granted again, only after `release`.
-- A cooperative member's lease ends before the coordinator can take a partition without its knowledge.
-- A cooperative member never resolves the group's start by itself, because "new" would by then be later.
+- Its lease ends before the coordinator can take a partition without its knowledge.
+- It never resolves the group's start by itself, because "new" would by then be later.
 
 Tests: tests/protocol/test_group_member.py, tests/virtual/test_virtual_handovers.py.
 """
 
 from __future__ import annotations
 
-import enum
 import math
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 
 from liftbridge.proto import api_pb2
@@ -36,21 +35,7 @@ from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
 HEARTBEAT_FRACTION = 0.3  # the interval of heartbeats as a fraction of the time for which they are valid
 RETRY_DELAY = 2.0
 BATCH_BYTES = 256 * 1024
-# Limits concurrent subscribes and cursor calls. Thousands at once would queue up until they time out.
-MAX_CONCURRENT_PARTITIONS = 64
 LEASE_FRACTION = 2 / 3  # the rest of the timeout lets the program finish what it has received
-
-
-class Recovery(enum.Enum):
-    """What a member has to do after a failed heartbeat."""
-
-    RETRY_NOW = enum.auto()
-    """The group has a new epoch or coordinator, which the member has adopted."""
-    RETRY_LATER = enum.auto()
-    REPORT_COORDINATOR = enum.auto()
-    """The coordinator has not answered for its timeout. Report it, and retry later."""
-    JOIN_AGAIN = enum.auto()
-    """The group no longer knows the member, which has lost its partitions."""
 
 
 @dataclass(frozen=True)
@@ -80,10 +65,7 @@ class Member:
     coordinator: str = ""
     epoch: int = 0
     """The newest known epoch of the group, which may be later than that of `assignment`."""
-    cooperative: bool = False
-    """Whether the group waits until this member releases its revoked partitions."""
     consumer_timeout: float = 15.0
-    coordinator_timeout: float = 15.0
     assignment: Assignment = field(default_factory=Assignment)
     owned: dict[tuple[str, int], OwnedPartition] = field(default_factory=dict)
     """The partitions that it has not released."""
@@ -92,7 +74,6 @@ class Member:
     lease_end: float = -math.inf
     has_released: bool = False
     """Whether a partition was released since the last heartbeat, so that the next one is due."""
-    _answered_at: float = 0.0
     _informed_until: float = -math.inf  # no partition can move without its knowledge before then
     _positions: dict[tuple[str, int], Position] = field(default_factory=dict)
 
@@ -109,68 +90,54 @@ class Member:
 
     # Membership.
 
-    def on_joined(self, response: api_pb2.JoinConsumerGroupResponse, now: float) -> None:
-        self.cooperative = response.cooperative
+    def on_joined(self, response: api_pb2.JoinConsumerGroupResponse) -> None:
         self.assignment = Assignment(response.epoch)  # a coordinator that is behind then catches up
         self.coordinator = response.coordinator
         self.epoch = response.epoch
         self.consumer_timeout = response.consumerTimeout / 1e9
-        self.coordinator_timeout = response.coordinatorTimeout / 1e9
-        self._answered_at = now
+
+    def resume(self, held: Iterable[OwnedPartition], epoch: int, lease_end: float) -> None:
+        """Take over the partitions of an earlier call, whose last assignment had this epoch and lease."""
+        self.owned = {owned.key: owned for owned in held}
+        if self.owned:
+            self.assignment = Assignment(epoch)
+            self._informed_until = lease_end - self.lease_duration + self.handover_timeout
 
     def lose_all(self) -> None:
         """Note that the member has left its group, or was removed."""
-        if self.assignment.starts_stored and not self.assignment.incomplete:
-            # The group may end meanwhile. What lacks a position when it returns is newer than its start.
-            self.start = api_pb2.GroupStart(position=api_pb2.EARLIEST)
         self.assignment = Assignment()
         self.lease_end = -math.inf
         self._revoke_unassigned()
 
-    def plain_heartbeat(self) -> api_pb2.FetchConsumerGroupAssignmentsRequest:
-        """Return a heartbeat that only keeps the membership."""
-        return api_pb2.FetchConsumerGroupAssignmentsRequest(
-            groupId=self.group,
-            consumerId=self.consumer,
-            epoch=self.assignment.epoch if self.cooperative else self.epoch,
-            start=self.start,
-            instance=self.instance,
-        )
-
-    def next_heartbeat(
-        self, now: float, max_wait: float = math.inf
-    ) -> api_pb2.FetchConsumerGroupAssignmentsRequest:
+    def next_heartbeat(self, now: float) -> api_pb2.FetchConsumerGroupAssignmentsRequest:
         """Return a heartbeat that releases partitions or waits for a change.
 
         The driver should cancel a waiting heartbeat when it calls `release`.
         """
-        request = self.plain_heartbeat()
-        request.released.extend(encode_assignments(sorted(self.assignment.revoked - self.owned.keys())))
-        wait = min(self.lease_duration * HEARTBEAT_FRACTION, max_wait)
+        request = api_pb2.FetchConsumerGroupAssignmentsRequest(
+            groupId=self.group,
+            consumerId=self.consumer,
+            epoch=self.assignment.epoch,
+            start=self.start,
+            instance=self.instance,
+            released=encode_assignments(sorted(self.assignment.revoked - self.owned.keys())),
+        )
+        wait = self.lease_duration * HEARTBEAT_FRACTION
         is_urgent = self.has_released or request.released or now + 2 * wait > self.lease_end
-        if self.cooperative and not (is_urgent or self.failed_heartbeats):
+        if not (is_urgent or self.failed_heartbeats):
             request.waitMs = int(wait * 1000)
         self.has_released = False
         return request
-
-    @property
-    def heartbeat_pause(self) -> float:
-        """The time between the end of a heartbeat and the next one."""
-        interval = self.consumer_timeout * HEARTBEAT_FRACTION
-        if self.failed_heartbeats:
-            return min(interval, RETRY_DELAY, 0.25 * self.failed_heartbeats)
-        return 0.0 if self.cooperative else interval
 
     def on_assignment(
         self, response: api_pb2.FetchConsumerGroupAssignmentsResponse, sent: float, now: float
     ) -> list[OwnedPartition]:
         """Apply the answer to a heartbeat, and return the partitions to start reading."""
-        if self.cooperative:
-            self.epoch = response.epoch
-            if response.epoch != self.assignment.epoch and now >= self._informed_until:
-                # A whole handover may have passed unseen, and the partition may have come back since.
-                for owned in self.owned.values():
-                    owned.revoke(Tenure.LOST)
+        self.epoch = response.epoch
+        if response.epoch != self.assignment.epoch and now >= self._informed_until:
+            # A whole handover may have passed unseen, and the partition may have come back since.
+            for owned in self.owned.values():
+                owned.revoke(Tenure.LOST)
         self.assignment = Assignment(
             self.epoch,
             decode_assignments(response.assignments),
@@ -181,7 +148,7 @@ class Member:
             response.startPending,
         )
         self.failed_heartbeats = 0
-        self.on_renewed(sent, now)
+        self.on_renewed(sent)
         self._revoke_unassigned()
         granted = {
             key: OwnedPartition(*key, has_start=response.startsStored)
@@ -190,11 +157,10 @@ class Member:
         self.owned.update(granted)
         return list(granted.values())
 
-    def on_renewed(self, sent: float, now: float) -> None:
+    def on_renewed(self, sent: float) -> None:
         """Extend the lease, because the coordinator has confirmed the assignment."""
-        self._answered_at = now
         self._informed_until = sent + self.handover_timeout
-        self.lease_end = sent + self.lease_duration if self.cooperative else math.inf
+        self.lease_end = sent + self.lease_duration
 
     def is_settled(self, now: float) -> bool:
         """Return whether it has its whole share and nothing to report, and its lease is not about to end."""
@@ -203,31 +169,19 @@ class Member:
         has_time = now + 2 * HEARTBEAT_FRACTION * self.lease_duration <= self.lease_end
         return has_time and not (is_changing or self.has_released or self.failed_heartbeats)
 
-    def on_heartbeat_failed(self, group: tuple[str, int] | None, now: float, *, is_refused: bool) -> Recovery:
-        """Decide how to continue.
-
-        Args:
-            group: The group's coordinator and epoch according to the metadata, or None if it has ended.
-            now: The current time.
-            is_refused: Whether the coordinator has answered, and has not accepted the member.
-        """
+    def on_heartbeat_failed(self, coordinator: str, epoch: int) -> float:
+        """Adopt the group's coordinator and epoch from the metadata, and return the delay before a retry."""
         self.failed_heartbeats += 1
-        if group is not None and group != (self.coordinator, self.epoch):
-            self.coordinator, self.epoch = group
-            return Recovery.RETRY_NOW
-        silence = now - self._answered_at
-        # Metadata can be stale, so its word alone does not end a lease.
-        if is_refused or (group is None and silence >= self.lease_duration):
-            self.lose_all()
-            return Recovery.JOIN_AGAIN
-        is_overdue = silence > self.coordinator_timeout
-        return Recovery.REPORT_COORDINATOR if is_overdue else Recovery.RETRY_LATER
+        known = coordinator, max(epoch, self.epoch)  # the metadata may be older than the last assignment
+        if known != (self.coordinator, self.epoch):
+            self.coordinator, self.epoch = known
+            return 0.0
+        return min(self.consumer_timeout * HEARTBEAT_FRACTION, RETRY_DELAY, 0.25 * self.failed_heartbeats)
 
     def _revoke_unassigned(self) -> None:
         for key, owned in self.owned.items():
             if key not in self.assignment.granted:
-                is_taken = self.cooperative and key not in self.assignment.revoked
-                owned.revoke(Tenure.LOST if is_taken else Tenure.REVOKED)
+                owned.revoke(Tenure.REVOKED if key in self.assignment.revoked else Tenure.LOST)
 
     # Partitions.
 
@@ -249,7 +203,7 @@ class Member:
         """Return the position after which to read, given the stream's creation time and the group's cursor.
 
         None means that the coordinator has yet to store the start, so the driver fetches the cursor again
-        later. The original server stores none, so the result is then -1, and the driver resolves the start.
+        later.
         """
         position = self._positions.get(owned.key)
         if position is None or position.created != created:
@@ -257,7 +211,7 @@ class Member:
         last = position.adopt(cursor)
         # Only now, so that a checkpoint does not store what is left from an earlier assignment.
         owned.position = position
-        if last != -1 or not self.cooperative:
+        if last != -1:
             return last
         # A start that was stored is gone only if the stream was recreated since.
         if owned.has_start:
@@ -283,6 +237,10 @@ class Member:
             f"{name} has lost messages, as after an unclean election; group {self.group} continues at offset "
             f"{next_offset}, before its stored position"
         )
+
+    def forget_deleted(self, streams: Container[str]) -> None:
+        """Drop the positions in all but these streams, which would pile up as a pattern's streams change."""
+        self._positions = {key: position for key, position in self._positions.items() if key[0] in streams}
 
     def release(self, owned: OwnedPartition) -> None:
         """Give up a revoked partition. If it is still assigned, the next heartbeat grants it again."""

@@ -11,6 +11,9 @@ from dataclasses import dataclass, field
 
 from liftbridge.protocol.names import FROM_OLDEST
 
+RESPONSE_OVERHEAD = 256
+"""The credit that a response costs a session in addition to its records, so that small ones count too."""
+
 
 def cursor_before(offset: int) -> int:
     """Return the position of a group that reads `offset` next."""
@@ -71,7 +74,7 @@ class OwnedPartition:
     has_own_start: bool = False
     """Whether the program has supplied the start position."""
     stop_reading: Callable[[], None] = lambda: None
-    """Called when the partition is revoked. `MemberLoop` sets it to cancel its `_read`."""
+    """Called when the partition is revoked. The task that reads it sets this, to be cancelled."""
 
     @property
     def key(self) -> tuple[str, int]:

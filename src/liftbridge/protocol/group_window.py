@@ -83,6 +83,10 @@ class WorkWindow:
         self.batch_records = min(records, MAX_BATCH_RECORDS)
 
     @property
+    def is_fixed(self) -> bool:
+        return self._mode is _Mode.FIXED
+
+    @property
     def stall_timeout(self) -> float:
         """The seconds without a commit after which to call `on_stall`."""
         may_collect = self._mode in (_Mode.UNKNOWN, _Mode.COLLECTING)

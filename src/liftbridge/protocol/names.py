@@ -5,6 +5,8 @@ Tests: tests/core/metadata/test_metadata_validation.py.
 
 from __future__ import annotations
 
+import re
+
 # The prefixes of the paths of gRPC methods.
 API_SERVICE = "/proto.API/"
 CLUSTER_SERVICE = "/liftbridge.cluster.Cluster/"
@@ -23,6 +25,10 @@ DELAYS_HEADER = "liftbridge-delays"
 STREAM_CREATED_HEADER = "liftbridge-stream-created"
 # The request header with the id of the server that the caller cannot reach.
 UNREACHABLE = "liftbridge-unreachable"
+
+# A valid stream name. `\w` matches Unicode letters and digits, not only ASCII.
+STREAM_NAME = re.compile(r"(?:[\w.:@-]|%[0-9A-Fa-f]{2})+")
+MAX_NAME_LENGTH = 249
 
 ACTIVITY_STREAM = "__activity"
 CURSORS_STREAM = "__cursors"

@@ -12,6 +12,9 @@ STATE_HEADER = "liftbridge-reader-state"
 # The response header which says that deletions after the requested offset have been removed. Without a
 # `readerState`, the server cannot tell whether that matters to the subscriber.
 DELETIONS_REMOVED_HEADER = "liftbridge-deletions-removed"
+# The response header with the first offset of a subscription whose requested start is beyond the end of the
+# log. The end moves, so a client that repeated its request after a failure could miss messages.
+MOVED_START_HEADER = "liftbridge-moved-start"
 MAX_EPOCHS = 8
 
 _NUMBERS = re.compile(r"[0-9a-f]{1,32}(\.[0-9a-f]{1,32}){2}((\.[0-9a-f]{1,16}){2}){0,32}")

@@ -64,7 +64,7 @@ class Reason(str, enum.Enum):
     ALREADY_EXISTS = "ALREADY_EXISTS", _PERMANENT
     """The name is taken."""
     PERMISSION_DENIED = "PERMISSION_DENIED", _PERMANENT
-    """The policy does not allow the request."""
+    """Neither a grant nor the policy file allows the request."""
     RESOURCE_EXHAUSTED = "RESOURCE_EXHAUSTED", _WAIT
     """A [limit](limits.md) is reached. The message names it."""
     FAILED_PRECONDITION = "FAILED_PRECONDITION", _PERMANENT

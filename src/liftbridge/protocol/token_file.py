@@ -1,48 +1,50 @@
-"""The token file, which lists the clients that authenticate with a token or password: format and updates.
+"""The token file, which lists the clients that authenticate with a token or password.
 
 Each line is an entry with the client's name, an expiry time and a hash of its secret:
 
     web-shop  2027-06-30T00:00:00Z  sha256:9f86d081884c7d65...
     ann       never                 scrypt:32768:8:3:<salt>:<key>
+    root      never                 sha256:60303ae22b998861...  admin
+
+While an entry with the word `admin` is valid, its client has that role. This is how a new cluster gets its
+first administrator, and how an operator gets back in. The cluster stores its own tokens in the same form.
 
 A token has 256 random bits, so SHA-256 is enough to protect it. Passwords can be guessed, so they use scrypt.
 A client sends a token unchanged, and a password as `NAME:PASSWORD`, so that the server computes scrypt for
 only one entry. A name may have several entries, so that a token can be rotated without downtime.
 
-Invariants:
-- The file never contains a secret, and only its owner and group may read it.
-- The file is replaced atomically, and concurrent updates are serialized by a lock.
+The client uses this module on any system. `admin/token_updates.py` changes the file.
+
+Invariant: the file never contains a secret.
 """
 
 from __future__ import annotations
 
 import base64
-import fcntl
 import hashlib
 import hmac
 import math
-import os
 import re
 import secrets
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timezone
 from pathlib import Path
 
 from liftbridge.protocol.credentials import check_credentials
-from liftbridge.util.durable_files import replacing
 from liftbridge.util.limited_files import read_text
 
 MAX_FILE_BYTES = 16 << 20
 MIN_PASSWORD = 12
 NEVER = math.inf
+REVOKED = 0.0
+"""The expiry time of a token that the cluster has revoked."""
 PREFIX = "lbt_"
 """The prefix of every token, which lets secret scanners recognize tokens."""
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
 _SHA256 = re.compile(r"sha256:([0-9a-f]{64})")
 _SCRYPT = re.compile(r"scrypt:(\d{1,7}):(\d{1,2}):(\d{1,2}):([A-Za-z0-9_-]{16,86}):([A-Za-z0-9_-]{43})")
+_ADMIN = "admin"
 _TIME_FORMAT = "%Y-%m-%dT%H:%M:%SZ"
 # The scrypt parameters N, r and p. Each guess costs 32 MiB and about a quarter of a second.
 _SCRYPT_COST = (1 << 15, 8, 3)
@@ -62,6 +64,7 @@ class TokenEntry:
         expires: The expiry time in seconds since the epoch, or `NEVER`.
         digest: The SHA-256 of a token, or empty for a password.
         cost, salt, key: The parameters and the result of scrypt, for a password.
+        is_admin: Whether the entry makes its client an administrator.
     """
 
     name: str
@@ -70,6 +73,7 @@ class TokenEntry:
     cost: tuple[int, int, int] = _SCRYPT_COST
     salt: bytes = b""
     key: bytes = b""
+    is_admin: bool = False
 
     @property
     def id(self) -> str:
@@ -80,13 +84,22 @@ class TokenEntry:
         """Check a password with a constant-time comparison. scrypt makes this deliberately slow."""
         return hmac.compare_digest(_derive_key(password, self.salt, self.cost), self.key)
 
+    @property
+    def hashed(self) -> str:
+        """The hash as it appears in the file. It identifies the token."""
+        if self.digest:
+            return f"sha256:{self.digest.hex()}"
+        return f"scrypt:{':'.join(map(str, self.cost))}:{_to_base64(self.salt)}:{_to_base64(self.key)}"
+
+    def ending_by(self, expires: float) -> TokenEntry:
+        """Return the entry with this expiry time, unless it expires earlier."""
+        return replace(self, expires=expires) if expires < self.expires else self
+
     def line(self) -> str:
         """Format the entry as a line of the file."""
-        hashed = f"sha256:{self.digest.hex()}"
-        if not self.digest:
-            numbers = ":".join(map(str, self.cost))
-            hashed = f"scrypt:{numbers}:{_to_base64(self.salt)}:{_to_base64(self.key)}"
-        return f"{self.name} {shown_time(self.expires)} {hashed}\n"
+        return (
+            f"{self.name} {shown_time(self.expires)} {self.hashed}{f' {_ADMIN}' if self.is_admin else ''}\n"
+        )
 
 
 def shown_time(seconds: float) -> str:
@@ -100,10 +113,15 @@ def digest_of(token: str) -> bytes:
     return hashlib.sha256(token.encode()).digest()
 
 
-def with_token(name: str, expires: float) -> tuple[TokenEntry, str]:
+def id_of(token: str) -> str:
+    """Return the id of a token's entry."""
+    return TokenEntry("", NEVER, digest_of(token)).id
+
+
+def with_token(name: str, expires: float, *, is_admin: bool = False) -> tuple[TokenEntry, str]:
     """Generate a token, and return its entry and the token. Raises ValueError for an invalid name."""
     token = PREFIX + secrets.token_urlsafe(32)
-    return TokenEntry(_check_name(name), expires, digest=digest_of(token)), token
+    return TokenEntry(_check_name(name), expires, digest=digest_of(token), is_admin=is_admin), token
 
 
 def with_password(name: str, expires: float, password: str) -> tuple[TokenEntry, str]:
@@ -144,34 +162,44 @@ def _from_base64(text: str) -> bytes:
 def read(path: Path) -> tuple[TokenEntry, ...]:
     """Return the entries of a token file. Raises TokenFileError, which names the line of an invalid entry."""
     entries = []
-    for number, line in enumerate(_lines(path), 1):
-        if not _is_entry(line):
+    for number, line in enumerate(read_lines(path), 1):
+        if not is_entry(line):
             continue
         try:
-            entries.append(_parse_entry(line.split()))
+            entries.append(parse_entry(line))
         except ValueError as error:
             raise TokenFileError(f"{path} line {number}: {error}") from None
     return tuple(entries)
 
 
-def _lines(path: Path) -> list[str]:
+def read_lines(path: Path) -> list[str]:
     try:
         return read_text(path, MAX_FILE_BYTES).split("\n")
     except OSError as error:
         raise TokenFileError(f"cannot read {path}: {error.strerror or error}") from None
 
 
-def _parse_entry(words: Sequence[str]) -> TokenEntry:
-    if len(words) != 3:
-        raise ValueError(f"an entry is a name, a time and a hash, and not {len(words)} words")
-    name, time, hashed = words
-    _check_name(name)
+def parse_entry(line: str) -> TokenEntry:
+    """Return the entry in a line. Raises ValueError."""
+    words = line.split()
+    is_admin = words[3:] == [_ADMIN]
+    if len(words) != 3 and not is_admin:
+        raise ValueError(
+            f"an entry is a name, a time and a hash, and not {len(words)} words; only `{_ADMIN}` may follow"
+        )
+    name, time, hashed = words[:3]
     expires = NEVER
     if time != "never":
         try:
             expires = datetime.strptime(time, _TIME_FORMAT).replace(tzinfo=timezone.utc).timestamp()
         except ValueError:
             raise ValueError("the time is neither `never` nor like 2027-06-30T00:00:00Z") from None
+    return replace(with_hash(name, expires, hashed), is_admin=is_admin)
+
+
+def with_hash(name: str, expires: float, hashed: str) -> TokenEntry:
+    """Return the entry for a hash. Raises ValueError for an invalid name or hash."""
+    _check_name(name)
     if match := _SHA256.fullmatch(hashed):
         return TokenEntry(name, expires, digest=bytes.fromhex(match[1]))
     if match := _SCRYPT.fullmatch(hashed):
@@ -184,52 +212,5 @@ def _parse_entry(words: Sequence[str]) -> TokenEntry:
     raise ValueError("the hash is neither sha256:<64 hexadecimal digits> nor what `liftbridge token` writes")
 
 
-def change(path: Path, edit: Callable[[tuple[TokenEntry, ...]], tuple[TokenEntry, ...]]) -> None:
-    """Replace a file's entries with the result of `edit`, keeping comments. A missing file counts as empty.
-
-    Raises TokenFileError and the errors of `edit`, and then leaves the file unchanged.
-    """
-    path = path.resolve()
-    try:
-        with _locked(path.parent):
-            old = read(path) if path.exists() else ()
-            new = edit(old)
-            _replace(path, _rewritten(path, old, new))
-    except OSError as error:
-        raise TokenFileError(f"cannot write {path}: {error.strerror or error}") from None
-
-
-def _rewritten(path: Path, old: Sequence[TokenEntry], new: Sequence[TokenEntry]) -> str:
-    """Return the file's new text: the old lines without the removed entries, followed by the new entries."""
-    kept = set(new)
-    lines = _lines(path) if path.exists() else []
-    while lines and not lines[-1]:
-        lines.pop()
-    texts = [line for line in lines if not _is_entry(line) or _parse_entry(line.split()) in kept]
-    return "".join([*(f"{text}\n" for text in texts), *(entry.line() for entry in new if entry not in old)])
-
-
-def _is_entry(line: str) -> bool:
+def is_entry(line: str) -> bool:
     return bool(line.strip()) and not line.lstrip().startswith("#")
-
-
-@contextmanager
-def _locked(directory: Path) -> Iterator[None]:
-    """Lock a directory against concurrent updates, without leaving a lock file behind."""
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(descriptor)
-
-
-def _replace(path: Path, text: str) -> None:
-    """Replace a file atomically, preserving its owner and its group's read permission."""
-    with replacing(path) as file:
-        file.write(text.encode())
-        with suppress(FileNotFoundError):
-            old = path.stat()
-            if (old.st_uid, old.st_gid) != (os.geteuid(), os.getegid()):
-                os.fchown(file.fileno(), old.st_uid, old.st_gid)
-            os.fchmod(file.fileno(), 0o600 | (old.st_mode & 0o040))

@@ -19,6 +19,7 @@ from dataclasses import replace
 from liftbridge.core.metadata.model import (
     StreamRecord,
     StreamSettings,
+    encode_queues,
     request_of_settings,
     settings_of_request,
     subjects_of_request,
@@ -55,6 +56,7 @@ def describe(stream: StreamRecord, in_effect: StreamSettings) -> backup_pb2.Stre
         created=stream.creation_ns,
         has_all_state=True,
         limits_are_chosen=True,
+        queues=encode_queues(stream.queues),
     )
     if stream.mirror is None:
         description.readonly.extend(each.id for each in stream.partitions if each.readonly)

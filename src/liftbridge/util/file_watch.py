@@ -37,8 +37,13 @@ class FileChangeWatcher:
     """A watcher that compares files with their state at the time when they were last read."""
 
     def __init__(self, paths: Collection[Path]) -> None:
-        self._paths = paths
+        self._paths = list(paths)
         self._states_when_read = self._current_states()
+
+    def add(self, paths: Collection[Path]) -> None:
+        """Watch more files, from their current state on. Call it before `wait_changed`. Blocks."""
+        self._paths += paths
+        self._states_when_read = self._current_states() | self._states_when_read
 
     def record_states(self) -> None:
         """Record the files' state. Call it before reading them, so that no change is missed. Blocks."""

@@ -11,7 +11,7 @@ Tests: tests/admin/test_admin_time_order.py.
 from __future__ import annotations
 
 import heapq
-from collections import deque
+import math
 from collections.abc import AsyncGenerator, Mapping
 from typing import Protocol, TypeVar
 
@@ -36,23 +36,27 @@ async def in_time_order(
     """
     sign = -1 if reverse else 1
     next_ones: list[tuple[int, int]] = []  # time and partition of the next message of each partition
-    waiting: dict[int, deque[T]] = {}
+    waiting: dict[int, tuple[list[T], int]] = {}  # a batch, and the index of its next message
     nothing: list[T] = []
     firsts = await visit_all(lambda source: anext(source, nothing), sources.values())
     for number, batch in zip(sources, firsts, strict=True):
         if batch:
-            waiting[number] = deque(batch)
+            waiting[number] = batch, 0
             heapq.heappush(next_ones, (sign * batch[0].timestamp, number))
     ready: list[T] = []
     while next_ones:
-        time, number = next_ones[0]
-        messages = waiting[number]
-        ready.append(messages.popleft())
-        if not messages:
+        time, number = heapq.heappop(next_ones)
+        messages, start = waiting[number]
+        # Messages are stored in runs, so take all that precede the next message of another partition.
+        limit = next_ones[0][0] - (number > next_ones[0][1]) if next_ones else math.inf
+        end, size = start + 1, len(messages)
+        while end < size and sign * messages[end].timestamp <= limit:
+            end += 1
+        ready += messages[start:end]
+        if end == size:
             yield ready  # deliver these before waiting for the next batch
             ready = []
-            messages.extend(await anext(sources[number], nothing))
+            messages, end = await anext(sources[number], nothing), 0
         if messages:
-            heapq.heapreplace(next_ones, (max(time, sign * messages[0].timestamp), number))
-        else:
-            heapq.heappop(next_ones)
+            waiting[number] = messages, end
+            heapq.heappush(next_ones, (max(time, sign * messages[end].timestamp), number))

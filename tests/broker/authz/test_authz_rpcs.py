@@ -4,7 +4,6 @@ import inspect
 import re
 from functools import reduce
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import trio
@@ -13,6 +12,7 @@ from secured import MODEL, all_rules
 
 import liftbridge.client
 from liftbridge.broker.authz import AuditLog, RpcAuthorizer, identity_of
+from liftbridge.broker.authz.decisions import Demand
 from liftbridge.broker.authz.rpcs import ACTIONS, API_RPCS, CLUSTER_RPCS, RPCS
 from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode
 from liftbridge.proto import api_pb2, cluster_pb2, queue_pb2
@@ -20,7 +20,7 @@ from liftbridge.protocol.names import CLUSTER_SERVICE
 
 SERVICE = api_pb2.DESCRIPTOR.services_by_name["API"]
 QUEUES = queue_pb2.DESCRIPTOR.services_by_name["Queue"]
-DOCUMENT = Path(__file__).parents[3] / "docs" / "operations" / "security.md"
+DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "policy-files.md"
 
 
 def call(method: str, name: str = "joe") -> CallContext:
@@ -70,8 +70,9 @@ def test_python_client_calls_every_rpc_and_repeats_only_repeatable_ones():
     # The client chooses among these by what its server supports.
     once |= set(re.findall(r'(?:=|else) "(Subscribe|PublishAsync|\w+Batches)"', source))
     rpcs = {path.rpartition("/")[2]: rpc for path, rpc in RPCS.items()}
-    # DescribeQueues has the names too, and the client is a member of groups itself.
-    assert repeated | once == set(rpcs) - {"ListQueues", "Consume"}
+    # DescribeQueues has the names too, and Consume joins and leaves groups for the client.
+    unused = {"ListQueues", "JoinConsumerGroup", "LeaveConsumerGroup", "ReportConsumerGroupCoordinator"}
+    assert repeated | once == set(rpcs) - unused
     assert repeated <= {name for name, rpc in rpcs.items() if rpc.repeatable}
 
 
@@ -131,11 +132,11 @@ async def test_wildcard_rule_covers_the_subjects_of_partitions_that_no_rule_deni
         "== allow))", "== allow)) && !some(where (p.eft == deny))"
     )
     rules = "p, joe, a.*, RecordSubject, allow", "p, joe, a.2, RecordSubject, deny"
-    guard, context = authorizer(tmp_path, *rules, model=model), call("/proto.API/CreateStream")
-    guard.check_recording(context, "a.1", is_numbered=True)
+    guard = authorizer(tmp_path, *rules, model=model)
+    guard.require("joe", Demand.of_recording("a", "a.1", is_numbered=True), "unix:")
     for subject, is_numbered in ("a.2", True), ("b.1", True), ("a.1", False):
         with pytest.raises(RpcFailedError, match=f"RecordSubject on resource '{subject}'"):
-            guard.check_recording(context, subject, is_numbered=is_numbered)
+            guard.require("joe", Demand.of_recording("a", subject, is_numbered=is_numbered), "unix:")
 
 
 async def test_client_cannot_publish_to_internal_subjects(tmp_path):
@@ -199,12 +200,15 @@ async def test_operators_need_the_action_of_the_same_name(tmp_path, rpc):
         "RestoreState": "RestoreMessages",
         "SkipMessage": "ResetGroup",
         "PlanStreamEdit": "EditStream",
+        "EditQueue": "EditStream",
+        "FetchDefinitions": "DescribeStreams",
         "DeleteGroupStream": "DeleteGroup",
         "FetchInventory": "Subscribe",
+        **dict.fromkeys(("ChangeGrants", "CreateToken", "RevokeTokens", "RestoreAccess"), "ChangeAccess"),
     }.get(rpc, rpc)
-    message = SimpleNamespace(
-        stream="s", add_subjects=[], source="s", subject="", resume=False, has_cursors=False
-    )
+    message = getattr(cluster_pb2, f"{rpc}Request")()
+    for field in {"stream", "source"}.intersection(message.DESCRIPTOR.fields_by_name):
+        setattr(message, field, "s")
     more = {
         "CreateMirror": ["CreateStream"],
         "PlanRestore": ["RestoreMessages", "Subscribe", "SetStreamReadonly"],
@@ -216,6 +220,23 @@ async def test_operators_need_the_action_of_the_same_name(tmp_path, rpc):
     others = [rule for action, rule in rules.items() if action != method]
     with pytest.raises(RpcFailedError, match=f"not authorized to call {method} on resource"):
         authorizer(tmp_path, *others).admit(context, message, lambda status: None)
+
+
+@pytest.mark.parametrize(
+    ("rpc", "action"), [("CreateToken", "ChangeAccess"), ("ExportAccess", "ExportAccess")]
+)
+async def test_only_a_rule_that_names_the_action_gives_access_to_tokens(tmp_path, rpc, action):
+    patterns = MODEL.replace("r.act == p.act", "keyMatch(r.act, p.act)")
+    denials = MODEL.replace("p = sub, obj, act", "p = sub, obj, act, eft")
+    denials = denials.replace("some(where (p.eft == allow))", "!some(where (p.eft == deny))")
+    request = getattr(cluster_pb2, f"{rpc}Request")()
+    for model, rule in (patterns, "p, joe, *, *"), (denials, "p, joe, s, Subscribe, deny"):
+        guard = authorizer(tmp_path, rule, model=model)
+        guard.admit(call(CLUSTER_SERVICE + "Status"), cluster_pb2.StatusRequest(), lambda status: None)
+        with pytest.raises(RpcFailedError, match=f"not authorized to call {action}"):
+            guard.admit(call(CLUSTER_SERVICE + rpc), request, lambda status: None)
+    guard = authorizer(tmp_path, f"p, joe, *, {action}", model=patterns)
+    guard.admit(call(CLUSTER_SERVICE + rpc), request, lambda status: None)
 
 
 async def test_service_missing_in_the_authorization_table_is_denied(tmp_path):

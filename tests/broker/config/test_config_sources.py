@@ -97,6 +97,7 @@ ORIGINAL: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
 }
 OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "nats.embedded.listen": (":4333", lambda c: c.nats.embedded_listen.port, 4333),
+    "base.dir": ("/", lambda c: c.base_dir, Path("/")),
     "nats.embedded.program": ("n", lambda c: c.nats.embedded_program, Path("n")),
     "mirrors.sources.file": ("sources", lambda c: c.mirrors.sources_file, Path("sources")),
     "queues.max.open.jobs": ("7", lambda c: c.queues.max_open_jobs, 7),
@@ -460,11 +461,6 @@ def test_file_of_gufo_liftbridge_test_helper_loads(load_text: Load) -> None:
             "tls: {key: a, cert: b, client.auth.enabled: true, client.authz: {enabled: true, model: m}}",
             "needs tls.client.authz.policy",
         ),
-        (
-            "tls: {key: a, cert: b, client.auth.enabled: true, client.authz: {enabled: true, policy: p}}",
-            "needs tls.client.authz.model",
-        ),
-        ("tls.client.authz: {enabled: true, tokens: t}", "needs tls.client.authz.model"),
         (
             "listen: :9292\ntls.client.authz: {enabled: true, model: m, policy: p, tokens: t}",
             "tokens without TLS would let tokens cross the network",

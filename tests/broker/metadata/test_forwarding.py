@@ -224,12 +224,24 @@ def test_outcome_of_operation_in_a_snapshot_is_unknown(tmp_path):
     metadata.apply(1, create("first", 1).encode())
     for index in (1, 2):
         ahead.apply(index, create(f"stream{index}", index))
-    metadata.restore(RaftStateSnapshot(SnapshotMeta(2, 1, RaftMembership(frozenset({1}))), ahead.snapshot()))
-    metadata.apply(3, create("third", 3).encode())
+    snapshot = RaftStateSnapshot(SnapshotMeta(2, 1, RaftMembership(frozenset({1}))), ahead.snapshot())
+    with metadata.watching(create("stream2", 2)) as before:
+        metadata.restore(snapshot)
+        with metadata.watching(create("stream2", 2)) as after:
+            metadata.apply(3, create("third", 3).encode())
     with pytest.raises(MetadataError) as caught:
-        metadata.outcome_of(create("stream2", 2), 1)
+        before.success()
     assert caught.value.text == OUTCOME_UNKNOWN_TEXT
-    assert metadata.outcome_of(create("stream2", 2), 2) is None
+    assert after.success() is None
+
+
+def test_results_of_other_operations_are_not_kept(tmp_path):
+    metadata = MetadataStateMachine(tmp_path)
+    with metadata.watching(create("second", 2)) as watch:
+        for index, name in enumerate(["first", "second", "third"], 1):
+            metadata.apply(index, create(name, index).encode())
+    assert list(watch.applied) == [2]
+    assert watch.outcome_at(2).name == "second"
 
 
 async def test_unrepeatable_operation_is_not_retried(tmp_path):

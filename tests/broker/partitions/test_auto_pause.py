@@ -35,7 +35,9 @@ class Fake:
         self.state = ReplicaState.LEADING
         self.closing = False
         self.subscribers = 0
-        self.replica_log = SimpleNamespace(active_at=time.monotonic() - idle_seconds)
+        self.replica_log = SimpleNamespace(
+            active_at=time.monotonic() - idle_seconds, copied=0, high_watermark=-1
+        )
 
 
 def test_partition_is_idle_without_messages_and_subscribers():
@@ -66,6 +68,14 @@ def test_idle_partition_that_is_moving_is_paused_afterwards():
     partition.metadata.moving = True
     assert seconds_until_idle(partition) == RETRY_DELAY
     partition.metadata.moving = False
+    assert is_idle(partition)
+
+
+def test_idle_partition_that_owes_copies_is_paused_afterwards():
+    partition = Fake(idle_seconds=5)
+    partition.replica_log.high_watermark = 0
+    assert seconds_until_idle(partition) == RETRY_DELAY
+    partition.replica_log.copied = 1
     assert is_idle(partition)
 
 

@@ -7,7 +7,7 @@ import trio
 from nats_connections import Inbox, connected, publish, start
 from waiting import until_async
 
-from liftbridge.broker.partitions.nats.ingest import FLOOD_MESSAGES, IngestConnection
+from liftbridge.broker.partitions.intake.ingest import FLOOD_MESSAGES, IngestConnection
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.transport import NatsCredentials
 
@@ -32,7 +32,7 @@ def connection_to(nats, purpose):
 
 async def test_paused_connection_reads_nothing_until_every_partition_resumes(tmp_path):
     with start(tmp_path) as nats:
-        ingest = IngestConnection(connection_to(nats, "streams"), connection_to(nats, "acks"))
+        ingest = IngestConnection(connection_to(nats, "streams"))
         one, two, other = Partition(ingest, b"last"), Partition(ingest, b"last"), Inbox()
         async with connected(connection=ingest.connection) as connection, connected(nats.url) as publisher:
             for subject, inbox in (("one", one), ("two", two), ("other", other)):
@@ -58,7 +58,7 @@ async def test_paused_connection_reads_nothing_until_every_partition_resumes(tmp
 
 async def test_lost_nats_connection_is_reported_as_a_problem(tmp_path):
     with start(tmp_path) as nats:
-        ingest = IngestConnection(connection_to(nats, "streams"), connection_to(nats, "acks"))
+        ingest = IngestConnection(connection_to(nats, "streams"))
         assert ingest.problem.reason == "the server has no connection to NATS: connecting"
         async with connected(connection=ingest.connection):
             assert ingest.problem is None
@@ -86,7 +86,7 @@ async def test_outage_lasts_until_nats_has_the_subscriptions_again(tmp_path, nur
         (listener,) = await nursery.start(partial(trio.serve_tcp, relay, 0, host="127.0.0.1"))
         url = f"nats://127.0.0.1:{listener.socket.getsockname()[1]}"
         connection = NatsConnection([url], name="test", purpose="streams", credentials=NatsCredentials())
-        ingest, inbox = IngestConnection(connection, connection_to(nats, "acks")), Inbox()
+        ingest, inbox = IngestConnection(connection), Inbox()
         async with connected(connection=connection), connected(nats.url) as publisher:
             await connection.subscriptions.subscribe("a", inbox.sink)
             caplog.clear()

@@ -43,6 +43,7 @@ class Led:
         self.log = Log.open(directory / str(number), stream_id=STREAM, partition=number, options=LogOptions())
         self.log.writer.begin_epoch(EPOCH)
         self.high_watermark = -1
+        self.copied = 0
         self.role = SimpleNamespace(acks_wait=False, commit_replicated=lambda: None)
 
 

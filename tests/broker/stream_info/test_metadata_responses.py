@@ -85,7 +85,7 @@ class World:
             response.brokers.add(
                 id=broker, host=host, port=9292, partitionCount=load.partitions, leaderCount=load.leaders
             )
-        for name in streams or state.streams:
+        for name in dict.fromkeys(streams or state.streams):
             entry = response.streamMetadata.add(name=name)
             stream = state.streams.get(name)
             if stream is None:
@@ -98,7 +98,7 @@ class World:
                     metadata=model, replica_log=nothing()
                 )
                 describe_partition(entry.partitions[model.id], replica)
-        for group_id in groups:
+        for group_id in dict.fromkeys(groups):
             group = state.groups.get(group_id)
             entry = response.groupMetadata.add(groupId=group_id)
             if group is None:

@@ -221,7 +221,7 @@ def test_context_with_client_certificate_passes_authorization(tmp_path):
         ):
             done = cli(None, *denied, home=tmp_path, status=6)
             assert "not authorized" in done.err, denied
-            assert "a rule in its policy" in done.err
+            assert "ask an administrator" in done.err
         # What it may not ask the leader for, it shows as the metadata has it.
         assert cli(None, "stream", "info", "s", home=tmp_path).out
         no_tls = cli(server, "stream", "list", status=6)

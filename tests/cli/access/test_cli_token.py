@@ -1,7 +1,10 @@
 """`liftbridge token` creates, lists and revokes tokens, and shows a token only once."""
 
+import subprocess
+import sys
+
 import pytest
-from cli_support import cli
+from cli_support import cli, environment
 
 from liftbridge.protocol import token_file as tokens
 
@@ -58,3 +61,21 @@ def test_invalid_name_or_file_changes_nothing(path):
     path.write_text("junk\n")
     assert "tokens line 1" in cli(None, "token", "create", "ann", "--file", str(path), status=1).err
     assert path.read_text() == "junk\n"
+
+
+def test_new_file_that_receives_a_token_is_closed_to_other_users(path):
+    saved = path.with_name("shop.token")
+    with saved.open("w") as file:
+        saved.chmod(0o644)
+        command = [
+            sys.executable,
+            "-m",
+            "liftbridge.cli.main",
+            "token",
+            "create",
+            "shop",
+            "--file",
+            str(path),
+        ]
+        subprocess.run(command, stdout=file, check=True, env=environment())
+    assert saved.read_text().startswith(tokens.PREFIX) and saved.stat().st_mode & 0o777 == 0o640

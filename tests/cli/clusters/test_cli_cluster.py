@@ -44,7 +44,7 @@ def test_status_of_a_healthy_cluster_has_two_lines(three):
             if found["streams"] > 1
             else f"All is well: 3 servers, 1 stream, {found['partitions']} partitions.",
             f"{found['controller']} is the controller.",
-            f"All servers run version {__version__}; all features are on, and a rollback is not possible.",
+            f"All servers run version {__version__}; all features are on.",
         ]
     assert (found["well"], found["troubled"], found["offline"]) == (True, [], 0)
     assert name in cli(three[0], "stream", "list").out

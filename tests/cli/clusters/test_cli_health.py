@@ -37,7 +37,7 @@ def table(server, *command: str, status: int = 0) -> dict[str, list[str]]:
 
 
 def test_any_server_reports_partitions_without_messages_from_nats(two):
-    name = create(two[0].api(), "audit", subject="secret.audit", partitions=2)
+    name = create(two[0].api(), "audit", subject="secret.audit", partitions=2, group="workers")
     reload(two.nats, NATS.replace("other.>", "secret.>"))
     for operator in map(Operator, two.all):
         until(lambda operator=operator: len(operator.DescribeStreams(streams=[name]).problems) == 2)

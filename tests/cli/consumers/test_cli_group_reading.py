@@ -21,6 +21,17 @@ def test_group_subscriptions_read_each_message_once(shared, stubs):
     assert cli(shared, *reading, "1").out == "0\n"
 
 
+def test_group_reads_a_pattern(shared, stubs):
+    prefix = fresh()
+    names = [create(stubs, f"{prefix}.{region}") for region in ("eu", "us")]
+    for name in names:
+        publish_many(stubs, name, [name.encode()])
+    reading = ["subscribe", f"{prefix}.*", "--group", fresh("group")]
+    assert sorted(cli(shared, *reading, "--raw", "--count", "2").out.split()) == names
+    for flags in (["--until-end"], ["--exec", "cat"]):
+        assert "with a pattern" in cli(shared, *reading, *flags, status=2).err
+
+
 def test_group_excludes_position_and_partition_flags(shared, stubs):
     name = create(stubs)
     for flags in (["--partition", "1"], ["--to", "3"], ["--reverse"], ["--last", "3"]):

@@ -272,6 +272,17 @@ def test_advice_for_a_read_only_snapshot_is_to_copy_it(original, tmp_path, monke
         pass
 
 
+def test_only_the_owner_changes_a_directory(original, tmp_path, monkeypatch):
+    data, owner = prepared(original, tmp_path, crash), os.geteuid()
+    monkeypatch.setattr(os, "geteuid", lambda: owner + 1)
+    advice = f"sudo -u '#{owner}'"
+    with (
+        pytest.raises(OfflineDirectoryError, match=advice),
+        OfflineDirectory.open(data, Purpose.CHANGE).locked(),
+    ):
+        pass
+
+
 def test_table_refuses_a_log_that_ends_before_its_committed_messages(original, tmp_path):
     data = prepared(original, tmp_path, crash)
     assert run("recover", data, "--accept-loss")[0]

@@ -136,8 +136,8 @@ def test_large_piped_input_gets_an_ack_for_each_line(shared, stubs):
 
 
 def test_piped_input_is_not_read_while_nats_stalls(shared, stubs):
-    """A suspended NATS server stores nothing, so writing into the pipe has to block."""
-    name = create(stubs)
+    """A suspended NATS server stalls a load-balance group, so writing into the pipe has to block."""
+    name = create(stubs, group="workers")
     with started(shared, "publish", "--stream", name, "--timeout", "25") as process:
         os.set_blocking(process.stdin.fileno(), False)
         written = 0

@@ -11,7 +11,10 @@ from harness import Nats
 
 USERS = """
 max_payload: 1000
-authorization { users: [ { user: reader, password: p, permissions: { publish: { deny: "orders" } } } ] }
+authorization {
+  timeout: 60
+  users: [ { user: reader, password: p, permissions: { publish: { deny: "orders" } } } ]
+}
 """
 
 

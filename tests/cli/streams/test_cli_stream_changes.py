@@ -37,6 +37,16 @@ def test_edit_prints_the_changed_settings(shared, stubs):
     assert "retention-max-age no limit (as the server has it)" in done.out
 
 
+def test_edit_reports_only_what_it_has_changed(shared, stubs):
+    name = create(stubs)
+    same = "--retention-max-age", "7d", "--add-subject", f"more.{name}", "--reset", "dedup-window"
+    assert "dedup-window" not in cli(shared, "stream", "edit", name, *same).out
+    assert " is unchanged" in cli(shared, "stream", "edit", name, *same).out
+    assert cli(shared, "stream", "edit", name, *same, "--json").documents[0]["changed"] is False
+    done = cli(shared, "stream", "edit", name, *same, "--compression", "none")
+    assert done.out == f"stream {name} is changed\n    compression none\n"  # it no longer follows the server
+
+
 def test_invalid_edit_is_rejected(shared, stubs):
     name = create(stubs)
     assert "name a setting to change" in cli(shared, "stream", "edit", name, status=2).err

@@ -110,6 +110,16 @@ def test_storage_that_is_unavailable_from_the_start_is_waited_for(s3):
     assert len(s3.requests) == 5
 
 
+@pytest.mark.parametrize(("status", "code"), [(409, "ConditionalRequestConflict"), (400, "RequestTimeout")])
+def test_write_is_repeated_after_a_temporary_error(s3, status, code):
+    store = ObjectStore(StorageAddress.of(f"s3://bucket/{code}"))
+    store.list("")
+    s3.gate = lambda _, answer: error(status, code) if len(s3.requests) <= 2 else answer()
+    store.put("name", b"", new=True)
+    assert len(s3.requests) == 3
+    assert list(store.list("")) == ["name"]
+
+
 def test_no_traceback_of_a_program_has_a_secret(s3):
     s3.gate = lambda request, _: error(403, "SignatureDoesNotMatch", REPEATED)
     with pytest.raises(TableError) as caught:

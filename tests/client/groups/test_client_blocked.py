@@ -68,7 +68,7 @@ def test_removed_member_rejoins_after_its_handled_messages(shared, backend, capl
             ) as messages:
                 handled = [(await anext(messages)).offset for _ in range(10)]
                 assert await client.fetch_cursor(f"__group:{group}", name) < 0  # nothing is handled
-                await in_thread(remove, group, "m", messages._driver.member.instance)
+                await in_thread(remove, group, "m", messages._session.instance)
                 while "has removed this member" not in caplog.text or not messages.assignments:
                     await anyio.sleep(0.01)
                 handled += [(await anext(messages)).offset for _ in range(10)]

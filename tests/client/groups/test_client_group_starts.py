@@ -22,7 +22,7 @@ async def reading(messages, partitions):
     """Wait until a member reads so many partitions, and has stored where the group begins there."""
     while sum(map(len, messages.assignments.values())) < partitions:
         await anyio.sleep(0.01)
-    while any(place.position.stored == -1 for place in messages._driver.member.owned.values()):
+    while sum(place.position.stored != -1 for place in messages._session.owned.values()) < partitions:
         await anyio.sleep(0.01)
 
 

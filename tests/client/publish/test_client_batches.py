@@ -21,6 +21,7 @@ from liftbridge.client._publish import dispatcher
 from liftbridge.client._publish.calls import PublishCall
 from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.outbox import Outbox, PublisherSettings
+from liftbridge.client._publish.per_message import settle
 from liftbridge.client._publish.producers import PartitionSendQueue
 from liftbridge.client._publish.timeouts import AckTimeouts
 from liftbridge.proto import api_pb2
@@ -94,7 +95,7 @@ def test_publish_command_sends_batches(shared):
 
 def messages(*sizes):
     encoder = RequestEncoder("s", lc.AckPolicy.ALL)
-    return encoder, [encoder.message(bytes(size), b"", None, 3, -1) for size in sizes]
+    return encoder, [encoder.messages.message(bytes(size), b"", None, 3, -1) for size in sizes]
 
 
 def test_batch_is_valid_at_each_length_of_a_varint():
@@ -133,7 +134,7 @@ def test_batch_without_a_response_is_forgotten_when_its_messages_have_results():
     call = PublishCall(SimpleNamespace(unsupported=set()), encoder, numbered=True, to_leader=False)
     call.encode(PartitionSendQueue(), futures, 1.0, 2)
     for future in futures[:3]:
-        future.settle(None)
+        settle(future, None, None, 0)
     call.forget_settled()
     assert list(call.unanswered.values()) == [futures[2:]]
 
@@ -145,7 +146,7 @@ def test_message_is_serialized_as_protobuf_would(size):
     expected = api_pb2.BatchMessage(
         key=data, value=data, headers=headers, correlationId="1", expectedOffset=size
     )
-    future = RequestEncoder("s", lc.AckPolicy.ALL).message(data, data, headers, 0, size)
+    future = RequestEncoder("s", lc.AckPolicy.ALL).messages.message(data, data, headers, 0, size)
     assert future.frame == expected.SerializeToString()
 
 
@@ -154,7 +155,7 @@ def test_headers_may_change_between_messages():
     reused = {}
     for headers in (reused, reused, None, reused, {}):
         reused[f"h{len(reused)}"] = b"x"
-        frame = encoder.message(b"", b"", headers, 0, -1).frame
+        frame = encoder.messages.message(b"", b"", headers, 0, -1).frame
         assert dict(api_pb2.BatchMessage.FromString(frame).headers) == (headers or {})
 
 
@@ -169,7 +170,7 @@ def test_slow_ack_postpones_only_the_timeouts_of_later_messages():
         for future in futures:
             timeouts.start([future], 0)
         await trio.sleep(4)
-        outbox.acknowledge([(0, futures[1])], lc.Ack("s", 3, 0, "s", "2", 0, 0))
+        outbox.acknowledge([futures[1]], lc.Ack("s", 3, 0, "s", "2", 0, 0))
         timeouts.extend(outbox.in_flight.values())
 
     trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))

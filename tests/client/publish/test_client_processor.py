@@ -1,5 +1,6 @@
-"""Failures that nobody awaits are logged, and the documented processor neither loses nor doubles results."""
+"""Failures that nobody awaits are logged, and the documented processors neither lose nor double results."""
 
+import json
 import re
 import signal
 from contextlib import suppress
@@ -23,6 +24,21 @@ import os, signal
 from liftbridge.client.sync import Publisher
 flush = Publisher.flush
 Publisher.flush = lambda self: (flush(self), os.kill(os.getpid(), signal.SIGKILL))
+"""
+# Lets another copy add the first payment before this one can, and kills the program at its tenth append.
+KILL_AT_APPEND = """
+import itertools, os, signal
+from liftbridge.client.sync import Client
+append, calls = Client.append, itertools.count()
+def disturbed(self, *args, **kwargs):
+    call = next(calls)
+    if call == 0:
+        append(self, *args, **kwargs)
+    if call < 10 or {is_stored}:
+        append(self, *args, **kwargs)
+    if call == 10:
+        os.kill(os.getpid(), signal.SIGKILL)
+Client.append = disturbed
 """
 
 
@@ -101,3 +117,24 @@ def test_documented_processor_survives_a_kill_and_refused_output(server, client)
     with program("-c", code):
         until(lambda: client.fetch_cursor("__group:enrich", "clicks") == len(CLICKS) - 1)
     assert views() == [click.upper() for click in CLICKS]
+
+
+def test_documented_total_counts_each_payment_once_although_its_program_is_killed(server, client):
+    def stored_totals():
+        return [json.loads(each.value)["total"] for each in client.history("totals", b"ann")]
+
+    guide = GUIDE.with_name("keyed-streams.md").read_text("utf-8")
+    code = re.search(r"# totals\.py\n(.*?)```", guide, re.DOTALL)[1].replace("127.0.0.1:9292", server.address)
+    client.create_stream("payments", partitions=2)
+    # No compaction, so that the test sees every total. Each payment has its own bit.
+    client.create_stream("totals", keyed=True)
+    for number in range(30):
+        client.publish("payments", b"%d" % 2**number, key=b"ann", partition=number % 2)
+    for is_stored in (True, False):
+        with program("-c", KILL_AT_APPEND.format(is_stored=is_stored) + code) as killed:
+            assert killed.finish().status == -signal.SIGKILL
+    with program("-c", code):
+        until(lambda: len(stored_totals()) >= 30)
+    totals = stored_totals()
+    assert [total.bit_count() for total in totals] == list(range(1, 31))
+    assert totals[-1] == 2**30 - 1

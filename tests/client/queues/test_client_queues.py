@@ -6,13 +6,14 @@ from datetime import datetime, timedelta, timezone
 
 import anyio
 import pytest
-from calls import TIMEOUT, fresh
+from calls import TIMEOUT, fresh, until
 from client_support import both_backends, in_thread, on_asyncio, on_trio, run, take
 from cluster import Cluster
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 
 import liftbridge.client as lc
 from liftbridge.client import sync
+from liftbridge.client._queues import leases
 
 pytestmark = pytest.mark.quick
 
@@ -294,6 +295,25 @@ def test_synchronous_handlers_run_in_the_caller_or_in_threads(plain, concurrency
     counted(plain, name, delayed=concurrency)
 
 
+def test_short_synchronous_jobs_each_get_their_own_result(server, plain):
+    """The handler's thread starts most of them without the event loop."""
+    name, seen = filled(plain, 600, partitions=2), []
+
+    def handler(job):
+        seen.append((job.partition, job.offset))
+        if job.offset % 100 == 40:
+            job.reject()
+        elif job.offset % 100 == 80:
+            raise ValueError(job.offset)
+        if len(seen) == 600:
+            client.close()
+
+    with sync.connect(server.address) as client:
+        client.work(name, handler, group=GROUP, max_deliver=1)
+    counted(plain, name, done=588, dead=12)
+    assert sorted(seen) == [(p, o) for p in range(2) for o in range(300)]
+
+
 def test_synchronous_client_confirms_no_job_of_an_async_handler(plain):
     name = filled(plain, 1)
 
@@ -334,3 +354,29 @@ def test_server_without_queues_says_so():
         for call in (lambda: client.work("s", print, group=GROUP), client.cluster.queues):
             with pytest.raises(lc.UnsupportedError, match="update the server"):
                 call()
+
+
+@pytest.mark.parametrize("concurrency", [1, 2])
+def test_handler_closes_its_client_and_its_job_is_done(server, plain, concurrency):
+    name, client = filled(plain, 1), sync.connect(server.address)
+    client.work(name, lambda job: client.close(), group=GROUP, concurrency=concurrency)
+    with pytest.raises(lc.ClientClosedError):
+        client.metadata()
+    (queue,) = plain.cluster.queues(name)
+    assert (queue.done, queue.deliveries) == (1, 1)
+
+
+def test_handler_that_blocks_the_event_loop_is_reported_once(server, plain, caplog, monkeypatch):
+    def reports():
+        return [each for each in caplog.messages if "has been running for" in each]
+
+    async def handler(job):
+        until(reports)
+        finished.set()
+
+    monkeypatch.setattr(leases, "_SLOW_JOB_SECONDS", 0.0)
+    name, finished = filled(plain, 1), threading.Event()
+    assert working("asyncio", server, name, handler, lambda: finished.wait(TIMEOUT))
+    (report,) = reports()
+    assert report.startswith("job 0 of")
+    assert name in report

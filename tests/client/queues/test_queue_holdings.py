@@ -1,9 +1,12 @@
 """The state of a worker and its credit, with a clock of the test."""
 
+import math
+
 import pytest
 
 from liftbridge.client._queues.credit import CreditAllocator
 from liftbridge.client._queues.holdings import JobResult, PartitionJobTracker
+from liftbridge.client._queues.loans import JobLoan
 from liftbridge.proto import queue_pb2 as pb
 
 pytestmark = pytest.mark.quick
@@ -33,6 +36,29 @@ def test_reserve_is_valid_from_the_sending_of_a_request_not_from_its_answer():
     holdings.request(2.0)
     deliver(holdings, now=50.0, received=sequence)
     assert holdings.valid_until == 4.0
+
+
+@pytest.mark.parametrize(
+    ("end", "reserve"),
+    [
+        (PartitionJobTracker.recall_loans, [3, 4, 5]),
+        (PartitionJobTracker.disconnect, []),
+        (lambda holdings: deliver(holdings, lost=[3]), [4, 5]),
+    ],
+    ids=["recalled", "disconnected", "lost"],
+)
+def test_end_of_a_loan_records_what_its_thread_has_done(end, reserve):
+    holdings, running = opened(), []
+    deliver(holdings, *range(6), deliveries=[0, 0, 0, 0, 0, 2])
+
+    loan = JobLoan(holdings.start(0.0), 9, math.inf, running.append)
+    assert (len(holdings.reserve), holdings.request(0.0).credit) == (1, 6)  # a redelivery is not lent
+    assert [loan.take().offset, loan.take().offset] == [1, 2]
+    end(holdings)
+    assert loan.take() is None
+    assert [job.offset for job in running] == [2] and holdings.running == 1
+    assert list(holdings.request(0.0).done) == [0, 1]
+    assert [job.offset for job in holdings.reserve] == reserve
 
 
 def test_new_call_tells_all_unconfirmed_results_again():

@@ -29,6 +29,8 @@ FAR = Condition(round_trip=0.6)
         (QUICK, [QUICK, QUICK], NONE),
         (FULL, [FULL, SLOW], CANNOT_STORE),
         (FULL, [FULL, DISCONNECTED], NONE),
+        (Condition(has_disk=False, has_nats=False), [DISCONNECTED], CANNOT_STORE),
+        (Condition(has_nats=False, sync=2), [Condition(has_nats=False, sync=0.001)], SLOW_DISK),
         (FULL, [], NONE),
         (DISCONNECTED, [IDLE, DISCONNECTED], NO_NATS),
         (DISCONNECTED, [DISCONNECTED, DISCONNECTED], NONE),

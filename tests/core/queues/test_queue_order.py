@@ -12,6 +12,7 @@ from liftbridge.core.queues.delays import SECOND
 from liftbridge.core.queues.reads import ReadKind
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.queue_settings import QueueSettings
 
 
 def with_worker(keys, *, ordered=True, max_open=100_000, **fields):
@@ -90,6 +91,26 @@ def test_retried_dead_jobs_run_after_the_current_job_and_before_the_waiting_ones
         call = leader.open("w", working=started(2))
         assert settle(leader) == []
     assert [finish(leader, call, offset) for offset in (2, 0, 1, 3)] == [[0], [1], [3], []]
+
+
+def test_order_that_an_operator_turns_off_releases_each_waiting_job_once_and_keeps_its_delay():
+    leader, call = with_worker("aaaab")
+    leader.dues = {2: 2 * SECOND}
+    assert settle(leader) == [0, 4]
+    leader.send(call, start=[0, 4])
+    leader.write()
+    off = QueueSettings(ordered=False)
+    assert not leader.queue.declare(off)
+    leader = leader.successor()
+    leader.queue.state.declared = off
+    with pytest.raises(MetadataError, match="turned off the order"):
+        leader.open("w", ordered=True)
+    call = leader.open("w", working=started(0, 4))
+    assert settle(leader) == [1, 3]
+    leader.wait(2, call)
+    assert (settle(leader), leader.queue.state.ordered) == ([2], False)
+    leader.keys, leader.queue.end = "aaaabaa", 7
+    assert settle(leader) == [5, 6]
 
 
 def test_delayed_job_keeps_its_place():

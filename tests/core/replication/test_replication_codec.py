@@ -182,6 +182,16 @@ def _declared():
     return leader
 
 
+def test_position_of_the_copies_is_sent_when_it_changes_and_in_each_new_session():
+    follower, leader = _follower(), _declared()
+    sizes = []
+    for session, copied in (1, 0), (1, 0), (1, 7), (1, 5), (2, 5), (3, -1):
+        data = ReplicationDataMessage(1, session, (), 9, 0, copied=copied)
+        sizes.append(len(message := leader.data(KEYS[0], data)))
+        assert follower.decode(message).messages == [(KEYS[0], data)]
+    assert sizes == [48, 8, 16, 16, 48, 40]
+
+
 def _follower():
     follower = FollowerCodec()
     follower.fetch(KEYS[0], _stated())
@@ -227,7 +237,7 @@ def _other(message, position, value):
         (b"\x03\0\0\0\0" + b"\xff" * 24, "larger"),
         (b"\x04\0\0\0\0" + bytes(16) + b"\x63", "reason 99"),
         (b"\x05\0\0\0\0\x00\0\0", "not named"),
-        (b"\x05\0\0\0\0\x08\0\0", "flags 0x8"),
+        (b"\x05\0\0\0\0\x10\0\0", "flags 0x10"),
         (b"\x05\0\0\0\0\x03\0\0" + bytes(64), "flags 0x3"),
         (_other(_first_data(), 40, b"\x00"), "has no start offset"),
         (_other(_first_data(), 40, b"\x13"), "flags 0x13"),

@@ -38,6 +38,20 @@ def test_included_files_and_the_environment_count(tmp_path, monkeypatch):
     assert read_listeners(tmp_path / "nats.conf").blocks == {"cluster": "10.0.0.1"}
 
 
+def test_tls_files_and_the_modes_of_included_files_are_found(tmp_path):
+    main, users = tmp_path / "nats.conf", tmp_path / "users.conf"
+    main.write_text("K: b.key\ntls { certs: [{cert_file: 'a.pem', key_file: $K}] }\ninclude users.conf")
+    users.write_text("cluster { tls { CA_FILE = /c.pem } }")
+    main.chmod(0o640)
+    for mode, is_private in ((0o600, True), (0o644, False)):
+        users.chmod(mode)
+        found = read_listeners(main)
+        assert (set(map(str, found.tls_files)), found.is_private) == (
+            {"a.pem", "b.key", "/c.pem"},
+            is_private,
+        )
+
+
 @given(st.text("{}[]:=\"'$#,; \n\\ab", max_size=200))
 def test_invalid_text_names_no_address(tmp_path_factory, text):
     path = tmp_path_factory.getbasetemp() / "invalid-nats.conf"

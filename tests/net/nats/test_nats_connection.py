@@ -620,8 +620,8 @@ async def test_flush_waits_for_unread_messages(tmp_path, mock_clock):
             if inbox.values and not held.is_set():
                 held.set()
                 await trio.testing.wait_all_tasks_blocked()
-                for _ in range(10):
-                    mock_clock.jump(link.FLUSH_TIMEOUT)
+                for _ in range(3 * link.SILENT_PINGS):
+                    mock_clock.jump(module.PING_INTERVAL)
                     await trio.testing.wait_all_tasks_blocked()
 
         inbox = Inbox()

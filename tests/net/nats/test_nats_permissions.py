@@ -6,8 +6,10 @@ import socket
 
 import grpc
 import pytest
+from calls import NatsClient
 from harness import Nats, Server
 from nats_connections import reload
+from queue_calls import problems
 from servers import until
 
 from liftbridge.proto import api_pb2
@@ -64,6 +66,11 @@ def outcome(call, request):
     return failure.value.code(), failure.value.details()
 
 
+def create_in_group(api, name, subject):
+    """Create a stream in a load-balance group, so that its messages pass through NATS."""
+    api.CreateStream(api_pb2.CreateStreamRequest(name=name, subject=subject, group="g"), timeout=SECONDS)
+
+
 def test_refused_publish_fails_with_the_cause(tmp_path):
     with (
         Nats(tmp_path / "nats", denied("shop.*", action="publish")) as nats,
@@ -71,7 +78,7 @@ def test_refused_publish_fails_with_the_cause(tmp_path):
     ):
         api = server.api()
         for name, subject in (("orders", "shop.orders"), ("works", "works")):
-            api.CreateStream(api_pb2.CreateStreamRequest(name=name, subject=subject), timeout=SECONDS)
+            create_in_group(api, name, subject)
         cause = (
             "NATS does not permit this server to publish to 'shop.orders'; let its NATS user publish there"
         )
@@ -104,7 +111,7 @@ def test_first_message_above_a_lowered_limit_is_refused_with_the_cause(tmp_path)
     with Nats(tmp_path / "nats") as nats:
         with Server(tmp_path / "server", {"nats.servers": [nats.url]}, embedded=False) as server:
             api = server.api()
-            api.CreateStream(api_pb2.CreateStreamRequest(name="orders", subject="orders"), timeout=SECONDS)
+            create_in_group(api, "orders", "orders")
             reload(nats, "max_payload: 8192")
             until(lambda: max_payload(nats) == 8192)
             request = api_pb2.PublishRequest(stream="orders", value=b"x" * 9000)
@@ -112,6 +119,41 @@ def test_first_message_above_a_lowered_limit_is_refused_with_the_cause(tmp_path)
             assert code == grpc.StatusCode.UNKNOWN
             assert "8192" in text and "max_payload" in text
             assert publish(api, b"after") == 0
+
+
+def test_refused_copies_are_reported_and_wait_for_the_permission(tmp_path):
+    with (
+        Nats(tmp_path / "nats", denied("shop.*", action="publish")) as nats,
+        server_on(tmp_path, nats) as server,
+        NatsClient(nats.url, user="u", password="p") as subscriber,
+    ):
+        api = server.api()
+        api.CreateStream(api_pb2.CreateStreamRequest(name="orders", subject="shop.orders"), timeout=SECONDS)
+        arrived = subscriber.subscribe("shop.orders")
+        values = [b"first", b"second"]
+        assert [publish(api, value) for value in values] == [0, 1]
+        until(lambda: "publish copies to 'shop.orders'" in problems(api, "nats_refused"))
+        reload(nats, denied("x"))
+        assert [
+            api_pb2.Message.FromString(arrived.get(timeout=SECONDS).data[8:]).value for _ in values
+        ] == values
+        until(lambda: not problems(api, "nats_refused"))
+
+
+def test_copy_above_a_lowered_limit_is_reported_as_lost(tmp_path):
+    with (
+        Nats(tmp_path / "nats") as nats,
+        Server(tmp_path / "server", {"nats.servers": [nats.url]}, embedded=False) as server,
+        NatsClient(nats.url) as subscriber,
+    ):
+        api = server.api()
+        api.CreateStream(api_pb2.CreateStreamRequest(name="orders", subject="orders"), timeout=SECONDS)
+        arrived = subscriber.subscribe("orders")
+        reload(nats, "max_payload: 8192")
+        until(lambda: max_payload(nats) == 8192)
+        assert [publish(api, value) for value in (b"x" * 9000, b"after")] == [0, 1]
+        assert api_pb2.Message.FromString(arrived.get(timeout=SECONDS).data[8:]).value == b"after"
+        until(lambda: re.search("offset 0 to 0: .*max_payload", problems(api, "nats_copies_lost")))
 
 
 def max_payload(nats):

@@ -35,10 +35,15 @@ def test_result_needs_the_reports_of_all_routes_in_any_order():
         assert trace.groups == {"own", "q"}
 
 
+def test_subscriber_without_a_queue_group_is_listed():
+    trace = Trace()
+    trace.add(report(OWN, {"type": "eg", "kind": 0}).encode())
+    assert trace.groups == {"own", ""}
+
+
 @pytest.mark.parametrize(
     "text",
     [
-        report({"type": "eg", "kind": 0}),
         report(OWN | {"error": "Not delivered because subscription denies this subject"}),
         report(OWN | {"acc": "another account"}),
         report(OWN | {"type": "an event of a later version"}),

@@ -101,7 +101,9 @@ def test_every_server_gives_the_same_refusal(servers):
                 attempt(api, name)
             refusals.add((denied.value.code(), denied.value.details()))
     text = f"The client is not authorized to call Subscribe on resource '{name}'"
-    assert refusals == {(Code.PERMISSION_DENIED, text)}
+    lacking = f"consume {name}", f"work {name} --group g"
+    texts = {f"{text}; it lacks `liftbridge grant somebody {grant}`" for grant in lacking}
+    assert refusals == {(Code.PERMISSION_DENIED, each) for each in texts}
 
 
 @pytest.mark.parametrize("key", ["", "0" * 64])

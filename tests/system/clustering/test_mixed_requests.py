@@ -69,9 +69,10 @@ def test_commands_reach_a_leader_of_the_other_version(servers, name):
         assert not cluster.readers(name).publishers_incomplete
         assert None not in (cluster.contents([name])[name, 0].messages, cluster.status().broker("s0").disk)
 
+        with client.subscribe(name):
+            assert [each.broker for each in cluster.readers(name).subscriptions] == [leader.server_id]
         with client.consumer(name, streams=[name], start="earliest") as messages:
             assert next(messages).offset == 1
-            assert [each.broker for each in cluster.readers(name).subscriptions] == [leader.server_id]
         cluster.reset_group(name, datetime(2020, 1, 1, tzinfo=timezone.utc), stream=name)
         assert [each.lag for each in cluster.groups([name]).groups[name].positions] == [4]
 

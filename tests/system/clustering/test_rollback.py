@@ -16,7 +16,7 @@ import grpc
 import pytest
 import released
 from batch_calls import BY_KEY, batch, publish_batch, results
-from calls import create, read_all
+from calls import NatsClient, create, read_all
 from operating import Operator
 from rounds import soak
 from servers import Servers, described, messages, until
@@ -84,6 +84,28 @@ class Load:
         self._over.set()
         for thread in self._threads:
             thread.join()
+
+
+class Listeners:
+    """A NATS subscriber and a second stream on the subject of a stream."""
+
+    def __init__(self, servers, nats, stream):
+        self._servers = servers
+        self._second = create(servers.any_api(), "second", subject=stream, replicationFactor=3)
+        servers.wait_in_sync(self._second, 3)
+        self._arrived = nats.subscribe(stream)
+
+    def check(self, acked):
+        """Both get every message that has been acked."""
+        values = {value for (value,) in list(acked.values())}
+        until(
+            lambda: values
+            <= {
+                api_pb2.Message.FromString(each.data[each.data[5] :]).value
+                for each in list(self._arrived.queue)
+            }
+        )
+        until(lambda: values <= {each.value for each in read_all(self._servers.any_api(), self._second)})
 
 
 class StubPublisher:
@@ -190,7 +212,8 @@ def test_rollback_loses_no_acked_message(tmp_path, stage, how):
     for server in servers.all:
         server.environment = old
     upgraded = servers.all[:2] if stage == "midway" else servers.all
-    with servers, contextlib.closing(Load(servers)) as load:
+    with servers, NatsClient(servers.nats_url()) as nats, contextlib.closing(Load(servers)) as load:
+        listeners = Listeners(servers, nats, "before")
         load.add("before")
         for server in upgraded:
             load.wait()
@@ -208,6 +231,7 @@ def test_rollback_loses_no_acked_message(tmp_path, stage, how):
                 next(consumer)
         status = Operator(servers[0]).Status().upgrade
         assert status.rollback_version == ("" if stage == "finished" else released.VERSION)
+        listeners.check(load.acked["before"])
 
         if stage == "finished":
             stop(upgraded, how)
@@ -220,6 +244,8 @@ def test_rollback_loses_no_acked_message(tmp_path, stage, how):
                 stop(group, how)
                 start(group, old)
             load.check()
+            if how == "stop":
+                listeners.check(load.acked["before"])
             stop(servers.all, how)
 
         start(servers.all, {})

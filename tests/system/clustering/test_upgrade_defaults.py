@@ -17,8 +17,10 @@ from liftbridge.client import LiftbridgeError, sync
 MORE = soak(5, 100)  # messages that have to be acked and handled before each step
 WEEK = timedelta(days=7)
 READING = ("Subscribe", "FetchPartitionMetadata", "FetchCursor", "SetCursor")
+UNKNOWN_TO_RELEASE = ("CheckAccess", "ListAccess", "ChangeAccess", "ExportAccess")
+ADMINISTRATION = all_rules("admin", "orders", "jobs", "jobs.dead", "audit", "new")
 POLICY = [
-    *all_rules("admin", "orders", "jobs", "jobs.dead", "audit", "new"),
+    *(rule for rule in ADMINISTRATION if not rule.endswith(UNKNOWN_TO_RELEASE)),
     *(f"p, {name}, *, FetchMetadata" for name in ("shop", "billing", "printer")),
     *(f"p, shop, {name}, Publish" for name in ("orders", "jobs")),
     *(f"p, billing, orders, {action}" for action in READING),

@@ -68,6 +68,9 @@ STREAMS = _area(
         "Several streams per subject",
         "1.0",
         "Two streams have the same subject, and both store a NATS message that is published to it.",
+        "",
+        "The streams can store gRPC messages [in different orders](messaging.md#order-across-nats-and-grpc), "
+        "because each gets those of the other as copies after their commit.",
     ),
     (
         "Wildcard subjects",
@@ -247,9 +250,10 @@ PUBLISHING = _area(
         "deadline returns an empty response at once.",
         "",
         "Only an ack from the named stream or its group counts, whereas the original accepts one from any "
-        "stream on the subject. The leader [stores the message "
-        "itself](../internals/data-path.md#copies-for-nats), regardless of subject mappings in NATS, and "
-        "sends it on NATS only if somebody may be listening.",
+        "stream on the subject. The leader stores the message itself, regardless of subject mappings in NATS "
+        "and even while NATS is down. NATS gets a [copy](messaging.md#copies-for-nats) only after the "
+        "commit, and only if somebody may be listening. The copy has no `ackInbox`, `correlationId` or "
+        "`ackPolicy`.",
     ),
     (
         "Asynchronous publish",
@@ -279,6 +283,10 @@ PUBLISHING = _area(
         "1.0",
         "Both streams on a subject store the message, and `PublishToSubject` returns one ack. If no stream "
         "records the subject, a call with a deadline fails with `DEADLINE_EXCEEDED`.",
+        "",
+        "NATS subscribers can get the message before the copy of an earlier `Publish`. Without an ack, a "
+        "later `Publish` can [overtake it](messaging.md#order-across-nats-and-grpc) if NATS needs more than "
+        "0.9 s to deliver it.",
     ),
     (
         "Keys and headers",
@@ -298,6 +306,9 @@ PUBLISHING = _area(
         "1.0",
         "A NATS subscriber to the subject in `ackInbox` receives the ack as an envelope of type 1. "
         "`PublishAsync` ignores that field.",
+        "",
+        "Only the named stream acks a `Publish` there, whereas in the original every stream on the subject "
+        "does.",
     ),
     (
         "Reception/commit times in acks",
@@ -340,7 +351,9 @@ PUBLISHING = _area(
         "Partitioners belong to the client and are tested in "
         "`tests/client/publish/test_client_partitioners.py`. `RoundRobin` begins at a random partition, "
         "whereas go-liftbridge begins at 0. Publishing to partition -2 lets the server [choose by "
-        "key](../guides/publish.md#partitioning), whereas the original answers `NOT_FOUND`. A [keyed "
+        "key](../guides/publish.md#partitioning), and -3 also spreads messages without a key. The "
+        "original answers `NOT_FOUND` to both, and a server of 0.9.0 to -3, so use that value only after all "
+        "servers are upgraded. A [keyed "
         "stream](../guides/keyed-streams.md#keys-and-partitions) routes a message for partition 0 by its "
         "key, and refuses a message for any other partition that does not match the key.",
     ),
@@ -868,6 +881,8 @@ NEEDS_A_CLUSTER: list[str] = [
     "`FetchConsumerGroupAssignments` fails with `FAILED_PRECONDITION` if another server coordinates the "
     "group and the call is not forwarded.",
     "A forwarded call fails with `UNAVAILABLE` if the leader or the coordinator cannot be reached.",
+    "`FetchMetadata` has one entry for a stream or group that the request names several times, so that a "
+    "small request cannot ask for a huge response.",
     "A server that is [cut off](../operations/failures.md#without-a-majority), or cannot confirm its "
     "answer, responds with `UNAVAILABLE` where the original answers from stale state. This applies to "
     "`Subscribe`, `FetchPartitionMetadata`, `FetchMetadata` with names, and the calls for cursors and "

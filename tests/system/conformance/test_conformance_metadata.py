@@ -62,8 +62,7 @@ def test_cluster_metadata(server, api):
     assert (broker.id, broker.host, broker.port) == (server.server_id, "127.0.0.1", server.grpc_port)
     assert [(entry.name, entry.error) for entry in answer.streamMetadata] == [
         (unknown, api_pb2.StreamMetadata.UNKNOWN_STREAM),
-        (name, api_pb2.StreamMetadata.OK),
-        (name, api_pb2.StreamMetadata.OK),
+        (name, api_pb2.StreamMetadata.OK),  # once, although the request repeats it
     ]
     entry = answer.streamMetadata[1]
     for partition, newest in ((0, -1), (1, 2)):

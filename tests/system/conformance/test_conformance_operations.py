@@ -307,7 +307,8 @@ def test_acls(start, tmp_path):
                 assert answer(api, action)[0] is not DENIED, action
             else:
                 expected = (DENIED, f"{PHRASE} {action} on resource {resource(action)!r}")
-                assert answer(api, action) == expected, client
+                code, text = answer(api, action)
+                assert (code, text.partition("; it lacks `liftbridge grant ")[0]) == expected, client
         if client == "CreateStream":
             publish(admin, "s1", b"admin's")
         if client == "PublishToSubject":

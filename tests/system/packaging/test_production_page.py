@@ -1,4 +1,4 @@
-"""docs/production.md works as printed: only its ports are replaced.
+"""docs/production.md works as printed: only its addresses and the paths of NATS are replaced.
 
 One Bash session runs the `sh` blocks in their order, with the installed `liftbridge` and no test settings. A
 `python` block is saved under the name in its first line. A `text` block has lines that the block before it
@@ -9,28 +9,32 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
 import shutil
 import signal
-import socket
 import ssl
 import subprocess
 import sys
 import urllib.error
 import urllib.request
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
+import trustme
 import yaml
+from first_start import alarming_lines
 from pages import blocks
 from ports import free_port
-from waiting import TIMEOUT
+from waiting import TIMEOUT, until
 
 from liftbridge.client import sync
+from liftbridge.net.nats.embedded import find_nats_server
 
 ROOT = Path(__file__).parents[3]
 BLOCKS = list(blocks(ROOT / "docs" / "production.md"))
-PORT = re.compile(r"\b(?:929|930|422|622)[123]\b")
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it needs more than one loopback address")
 
 
 class Shell:
@@ -75,8 +79,6 @@ class Shell:
 
 
 def check_output(shown, said):
-    # As the page says, the status notices only after some seconds that the group has caught up.
-    said = said.replace("The servers are well, but some work is not being done", "All is well")
     lines = iter(said.splitlines())
     for line in shown.splitlines():
         pattern = ".*".join(map(re.escape, line.split("...")))
@@ -102,15 +104,15 @@ def check_metrics(folder):
             assert response.code == 401
 
 
-def check_logins(folder, api_port, nats_port):
-    """The policy limits a client, and NATS needs TLS and a login."""
-    tls = sync.tls_context(ca=folder / "ca.pem")
-    with sync.connect(f"127.0.0.1:{api_port}", tls=tls, token=folder / "shop.token") as client:
+def check_rights(folder, host):
+    tls = sync.tls_context(ca=folder / "cluster/admin/ca.pem")
+    with sync.connect(f"{host}:9292", tls=tls, token=folder / "shop.token") as client:
         with pytest.raises(sync.PermissionDeniedError):
             client.delete_stream("orders")
-    with socket.create_connection(("127.0.0.1", nats_port), TIMEOUT) as nats, nats.makefile() as lines:
-        greeting = lines.readline()
-    assert '"auth_required":true' in greeting and '"tls_required":true' in greeting
+
+
+def logs_of(shell):
+    return "".join(log.read_text() for log in sorted(shell.folder.glob("*.log")))
 
 
 def check_restored_orders(shell):
@@ -120,28 +122,93 @@ def check_restored_orders(shell):
     assert shell.run("python consumer.py") == ""
 
 
+@contextmanager
+def own_nats(folder):
+    """Run the NATS server of a company, and yield what the page's words for it have to be replaced with."""
+    folder.mkdir()
+    authority, port = trustme.CA(), free_port()
+    authority.cert_pem.write_to_path(folder / "ca.pem")
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(folder / "nats.pem")
+    (folder / "nats-server.conf").write_text(
+        f"listen: 127.0.0.1:{port}\nlog_file: nats.log\ntls {{ cert_file: nats.pem, key_file: nats.pem }}\n"
+    )
+    log = folder / "nats.log"
+    with subprocess.Popen([find_nats_server(), "-c", "nats-server.conf"], cwd=folder) as nats:
+        try:
+            until(lambda: log.exists() and "Server is ready" in log.read_text())
+            yield {
+                "nats.example.org:4222": f"127.0.0.1:{port}",
+                "/etc/nats": str(folder),
+                "--signal reload": f"--signal reload={nats.pid}",
+            }
+        finally:
+            nats.kill()
+
+
+def follow(shell, chosen, replaced):
+    """Run blocks of the page, and yield the commands of each with their output."""
+    said = None
+    for block in chosen:
+        text = block.text
+        for old, new in replaced.items():
+            text = text.replace(old, new)
+        if block.excuse or (text.startswith("promtool") and not shutil.which("promtool")):
+            said = None
+        elif block.kind == "python":
+            (shell.folder / text.split()[1]).write_text(text)
+        elif block.kind == "sh":
+            said = shell.run(text)
+            yield text, said
+        elif said is not None:
+            check_output(text, said)
+
+
+def place_of(words):
+    return next(place for place, block in enumerate(BLOCKS) if words in block.text)
+
+
+@pytest.fixture
+def host():
+    """A loopback address on which the page's ports are free."""
+    return f"127.{1 + secrets.randbelow(250)}.{secrets.randbelow(256)}.{1 + secrets.randbelow(250)}"
+
+
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_page_works_as_printed(tmp_path):
-    ports = {port: free_port() for port in {port for block in BLOCKS for port in PORT.findall(block.text)}}
+def test_page_works_with_embedded_nats(tmp_path, host):
+    chosen = [block for block in BLOCKS if "--nats-servers" not in block.text]
     with Shell(tmp_path) as shell:
-        said = None
-        for block in BLOCKS:
-            text = PORT.sub(lambda port: str(ports[port[0]]), block.text)
-            if block.excuse or (text.startswith("promtool") and not shutil.which("promtool")):
-                said = None
-            elif block.kind == "python":
-                (shell.folder / text.split()[1]).write_text(text)
-            elif block.kind == "sh":
-                if block is BLOCKS[-1]:  # it stops the servers
-                    check_metrics(shell.folder)
-                    check_logins(shell.folder, ports["9291"], ports["4221"])
-                    check_restored_orders(shell)
-                said = shell.run(text)
-            elif said is not None:
-                check_output(text, said)
+        for text, said in follow(shell, chosen, {"127.0.0.1": host}):
+            if text.startswith("seq 1 100"):  # nothing has gone wrong yet
+                assert alarming_lines(logs_of(shell)) == []
+            elif "liftbridge restore" in text:
+                check_metrics(shell.folder)
+                check_rights(shell.folder, host)
+                check_restored_orders(shell)
+            elif "add-host" in text:
+                until(lambda: "as server logs-4" in logs_of(shell))
+            assert "rollback" not in said
+        assert "Operation was refused" not in logs_of(shell)
+
+
+@pytest.mark.long
+def test_page_works_with_existing_nats(tmp_path, host):
+    """What follows the two services does not depend on the kind of NATS."""
+    embedded, existing = place_of("cluster init"), place_of("--nats-servers")
+    chosen = BLOCKS[:embedded] + BLOCKS[existing : place_of("100 acked") + 1]
+    with ExitStack() as running:
+        replaced = {"127.0.0.1": host} | running.enter_context(own_nats(tmp_path / "nats"))
+        shell = running.enter_context(Shell(tmp_path))
+        assert list(follow(shell, chosen, replaced))
+        assert alarming_lines(logs_of(shell)) == []
 
 
 def test_only_the_installation_is_not_run():
     assert [block.excuse for block in BLOCKS if block.excuse] == [BLOCKS[0].excuse]
     assert {block.kind for block in BLOCKS} == {"sh", "python", "text"}
+
+
+def test_two_services_need_one_file_and_no_openssl():
+    text = "".join(block.text for block in BLOCKS[: place_of("100 acked")])
+    assert re.findall(r"cat > (\S+)", text) == ["cluster.yaml"]
+    assert not any("openssl" in block.text for block in BLOCKS)

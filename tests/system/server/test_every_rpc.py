@@ -129,6 +129,25 @@ ROWS = {
     "/liftbridge.cluster.Cluster/DescribeStreams": operators(
         cluster.DescribeStreamsRequest(), "DescribeStreams", reads=True
     ),
+    "/liftbridge.cluster.Cluster/ChangeGrants": operators(
+        cluster.ChangeGrantsRequest(add=[{"client": "new", "role": "admin"}]), "ChangeAccess", changes=True
+    ),
+    "/liftbridge.cluster.Cluster/CreateToken": operators(
+        cluster.CreateTokenRequest(client="new", hash=f"sha256:{'0' * 64}"), "ChangeAccess", changes=True
+    ),
+    "/liftbridge.cluster.Cluster/RevokeTokens": operators(
+        cluster.RevokeTokensRequest(client="new"), "ChangeAccess", changes=True
+    ),
+    "/liftbridge.cluster.Cluster/RestoreAccess": operators(
+        cluster.RestoreAccessRequest(access={"grants": [{"client": "old", "role": "admin"}]}),
+        "ChangeAccess",
+        changes=True,
+    ),
+    "/liftbridge.cluster.Cluster/ListAccess": operators(cluster.ListAccessRequest(), "ListAccess"),
+    "/liftbridge.cluster.Cluster/ExportAccess": operators(cluster.ExportAccessRequest(), "ExportAccess"),
+    "/liftbridge.cluster.Cluster/CheckAccess": operators(
+        cluster.CheckAccessRequest(client="somebody", action="publish", stream="s"), "CheckAccess"
+    ),
     "/liftbridge.cluster.Cluster/FetchInventory": Row(
         cluster.FetchInventoryRequest(stream="s"), "Subscribe", reads=True
     ),
@@ -188,6 +207,12 @@ ROWS = {
     "/liftbridge.cluster.Cluster/PlanStreamEdit": Row(
         cluster.PlanStreamEditRequest(stream="s", settings=cluster.StreamSettings(compact_enabled=True)),
         "EditStream",
+    ),
+    "/liftbridge.cluster.Cluster/EditQueue": Row(
+        cluster.EditQueueRequest(stream="s", settings=cluster.QueueSettings(group="g")), "EditStream"
+    ),
+    "/liftbridge.cluster.Cluster/FetchDefinitions": operators(
+        cluster.FetchDefinitionsRequest(), "DescribeStreams", reads=True
     ),
     "/liftbridge.cluster.Cluster/ExplainMessage": Row(
         cluster.ExplainMessageRequest(stream="s", partition=0), "ExplainMessage"
@@ -407,6 +432,7 @@ def state(admin: Any) -> tuple[object, ...]:
             if each.name != "__cursors"
         ),
         admin.channel.unary_unary("/liftbridge.queue.Queue/ListQueues")(b"", timeout=TIMEOUT),
+        admin.channel.unary_unary("/liftbridge.cluster.Cluster/ListAccess")(b"", timeout=TIMEOUT),
         [each.SerializeToString() for each in metadata.groupMetadata],
         partition_metadata(admin, "s").newestOffset,
         cursor.offset,

@@ -129,7 +129,7 @@ def test_action_is_denied_until_granted(files, server, admin, method):
     status, text = code(joe, method)
     assert status is grpc.StatusCode.PERMISSION_DENIED
     resource = "*" if method == "FetchMetadata" else "s1"
-    assert text == f"{PHRASE} {method} on resource {resource!r}"
+    assert text.startswith(f"{PHRASE} {method} on resource {resource!r}; it lacks `liftbridge grant joe ")
     set_policy(files, server, *ADMIN, f"p, joe, {resource}, {method}", "p, joe, s1, RecordSubject")
     assert code(joe, method)[0] is not grpc.StatusCode.PERMISSION_DENIED
     if method == "DeleteStream":
@@ -179,7 +179,9 @@ def test_denied_message_of_publish_async_gets_an_error(files, server, admin):
     assert denied == {"1", "2", "4"}
     for n in denied:
         assert answers[n].asyncError.code == api_pb2.PublishAsyncError.PERMISSION_DENIED
-        assert answers[n].asyncError.message == f"{PHRASE} Publish on resource {streams[int(n)]!r}"
+        name = streams[int(n)]
+        advice = f"it lacks `liftbridge grant ann publish {name}`"
+        assert answers[n].asyncError.message == f"{PHRASE} Publish on resource {name!r}; {advice}"
         assert answers[n].HasField("ack"), "old clients look into it"
     assert set(answers) == set("012345")
     assert [message.value for message in read_all(admin, "s1")] == [b"0", b"3", b"5"]

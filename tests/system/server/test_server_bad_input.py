@@ -14,7 +14,7 @@ from pathlib import Path
 import grpc
 import pytest
 import search_path
-from calls import ENVELOPE, create, fresh, partition_metadata, publish, read_all, until
+from calls import ENVELOPE, TIMEOUT, create, fresh, partition_metadata, publish, read_all, until
 from harness import METHODS, Server
 from operating import Operator
 from raw_peers import PREFACE, RawNats, call_frames, connect, envelope, envelope_with_crc, greeting
@@ -262,7 +262,8 @@ def test_garbage_on_server_inboxes_is_ignored(server, api, nats):
     stream = create(api)
     observer = RawNats(server.nats_url)
     observer.subscribe(stream.encode())
-    ack = envelope(publish(api, stream, b"1").SerializeToString(), kind=1)
+    request = api_pb2.PublishToSubjectRequest(subject=stream, value=b"1")  # its ack comes through NATS
+    ack = envelope(api.PublishToSubject(request, timeout=TIMEOUT).ack.SerializeToString(), kind=1)
     ((_, message),) = observer.wait(1)
     inbox = api_pb2.Message.FromString(message[len(ENVELOPE) + 1 :]).ackInbox.encode()
     prefix = inbox.rpartition(b".")[0].rpartition(b".")[0]

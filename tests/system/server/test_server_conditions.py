@@ -2,7 +2,7 @@
 
 import grpc
 import pytest
-from calls import TIMEOUT, create, fresh, nullable, publish, publish_by_nats, read_all
+from calls import TIMEOUT, create, fresh, nullable, publish, publish_by_nats, read, read_all
 from harness import Server
 
 from liftbridge.proto import api_pb2
@@ -47,6 +47,7 @@ def test_stream_that_shares_the_subject_leaves_the_condition_to_the_other(api):
     checking = create(api, subject=subject, optimisticConcurrencyControl=ON)
     recording = create(api, subject=subject)
     assert [publish(api, checking, expectedOffset=offset).offset for offset in (0, 1)] == [0, 1]
+    assert [copy.offset for copy in read(api, recording, 2)] == [0, 1]
     assert publish(api, recording).offset == 2
 
 

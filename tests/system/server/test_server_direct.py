@@ -2,7 +2,6 @@
 
 import os
 import signal
-import time
 
 import grpc
 import pytest
@@ -22,15 +21,13 @@ from calls import (
     until,
 )
 from chaos.proxy import Proxies
-from harness import Nats, Server, freeze
+from harness import Nats, Server, freeze, run_command
 from nats_connections import reload
 from rounds import soak
 from secured import Files
 
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import Message, PublishRequest, PublishToSubjectRequest
-
-PACE = 0.01  # between publishes that wait for the direct path to close
 
 
 @pytest.fixture(scope="module")
@@ -150,7 +147,7 @@ def test_load_balance_group_is_left_to_nats(api, nats):
     ("own", "other", "partitions"),
     [("a", "a", 1), ("*", "*", 1), ("a.2", "a", 3)],
 )
-def test_streams_with_identical_subjects_store_a_calls_messages_in_its_order(api, own, other, partitions):
+def test_streams_with_identical_subjects_store_each_others_messages_in_order(api, own, other, partitions):
     base = fresh()
     first = create(api, subject=f"{base}.{own}"), 0
     second = create(api, subject=f"{base}.{other}", partitions=partitions), partitions - 1
@@ -160,9 +157,12 @@ def test_streams_with_identical_subjects_store_a_calls_messages_in_its_order(api
         for value, (stream, partition) in zip(values, [first, first, second] * 10, strict=True)
     ]
     answers = list(api.PublishAsync(iter(requests), timeout=TIMEOUT))
-    assert [answer.ack.stream for answer in answers] == [request.stream for request in requests]
+    assert sorted(answer.ack.stream for answer in answers) == sorted(request.stream for request in requests)
     for stream, partition in first, second:
-        assert values_of(read(api, stream, 30, partition)) == values
+        stored = values_of(read(api, stream, 30, partition))
+        for source, _ in first, second:
+            published = [request.value for request in requests if request.stream == source]
+            assert [value for value in stored if value in published] == published
 
 
 def test_direct_messages_are_checked_like_others(api, nats):
@@ -199,92 +199,78 @@ def test_clients_with_tls_and_authorization_take_the_direct_path(tmp_path):
             publish(server.api(files.credentials("bob")), "s")
 
 
-@pytest.mark.slow
-def test_stopping_server_says_how_many_copies_nats_has_not_confirmed(tmp_path):
-    with Nats(tmp_path / "nats") as shared:
-        with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
-            api = server.api()
-            create(api, "s")
-
-            def is_stored_while_nats_is_frozen():
-                with NatsClient(shared.url) as nats:
-                    publish_directly(api, nats.subscribe("s"), "s")
-                freeze(shared.process.pid)
-                call = api.Publish.future(PublishRequest(stream="s", value=b"00000"), timeout=TIMEOUT)
-                try:
-                    call.result(5)
-                except grpc.FutureTimeoutError:  # after an idle second, a message waits for its copy
-                    os.kill(shared.process.pid, signal.SIGCONT)
-                    call.result()
-                    return False
-                return True
-
-            until(is_stored_while_nats_is_frozen)
-            assert server.stop() == 0
-        server.wait_log("subscribers on NATS may miss the last")
-
-
-@pytest.mark.parametrize("lost", ["copies", "confirmations"])
-def test_copies_are_sent_again_after_a_lost_connection_and_streams_store_them_once(tmp_path, lost):
+@pytest.mark.parametrize(
+    ("lost", "is_plain"), [("copies", False), ("confirmations", False), ("confirmations", True)]
+)
+def test_copies_are_sent_again_after_a_lost_connection_and_streams_store_them_once(tmp_path, lost, is_plain):
     """The stream of the same name in another cluster stands for all that this server knows nothing of."""
     with Nats(tmp_path / "nats") as shared, Proxies(dict) as proxies, NatsClient(shared.url) as nats:
         port = proxies.listen("nats", lambda: ("127.0.0.1", shared.port), "server")
-        config = {"nats.servers": [f"nats://127.0.0.1:{port}"]}
+        config = {"nats.servers": [f"nats://127.0.0.1:{port}"], "http.listen": "127.0.0.1:0"}
         elsewhere = {"nats.servers": [shared.url], "clustering.namespace": "other"}
         with (
             Server(tmp_path / "server", config, embedded=False) as server,
             Server(tmp_path / "other", elsewhere, embedded=False) as other,
         ):
             api, arrived = server.api(), nats.subscribe("s")
+
+            def receive():
+                data = arrived.get(timeout=TIMEOUT).data
+                return data if is_plain else Message.FromString(data[8:]).value
+
             create(other.api(), "s")
-            count = publish_directly(api, arrived, create(api, "s"))
+            publish(api, create(api, "s", natsPlain=nullable(is_plain)), b"00000")
+            assert receive() == b"00000"
+            until(lambda: not server.metric("copies_unconfirmed"))
             proxies.swallow(*(("server", "nats") if lost == "copies" else ("nats", "server")))
-            assert len(publish_many(api, "s", numbered(10, count))) == 10
+            assert len(publish_many(api, "s", numbered(10, 1))) == 10
             if lost == "confirmations":
-                assert values_of(seen(arrived, 10)) == numbered(10, count)
+                assert receive() == b"00001"
             proxies.reset("server", "nats")
             proxies.heal_all()
-            while seen(arrived, 1)[0].value != numbered(10, count)[-1]:
-                pass
+            until(lambda: not server.metric("copies_unconfirmed"))
             nats.publish("s", b"end")
-            assert values_of(read(other.api(), "s", count + 11)) == [*numbered(count + 10), b"end"]
-            assert [value for value in values_of(read_all(api, "s")) if value != b"end"] == numbered(
-                count + 10
-            )
+            assert values_of(read(other.api(), "s", 12)) == [*numbered(11), b"end"]
+            assert values_of(read(api, "s", 12)) == [*numbered(11), b"end"]
 
 
-def test_messages_wait_for_nats_again_when_it_stands_still(tmp_path):
+def test_messages_are_stored_while_nats_stands_still_and_are_copied_once_afterwards(tmp_path):
     with Nats(tmp_path / "nats") as shared, NatsClient(shared.url) as nats:
         with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
             api, arrived = server.api(), nats.subscribe("s")
             count = publish_directly(api, arrived, create(api, "s"))
             freeze(shared.process.pid)
-            sent = []
-            with pytest.raises(grpc.FutureTimeoutError):
-                for value in numbered(3000, count):
-                    sent.append(value)
-                    call = api.Publish.future(PublishRequest(stream="s", value=value), timeout=TIMEOUT)
-                    call.result(0.5)
-                    time.sleep(PACE)
+            for value in numbered(100, count):
+                publish(api, "s", value)
             os.kill(shared.process.pid, signal.SIGCONT)
-
-            assert call.result().ack.offset == count + len(sent) - 1
-            assert values_of(seen(arrived, len(sent))) == sent
-            assert values_of(read(api, "s", count + len(sent)))[count:] == sent
+            assert values_of(seen(arrived, 100)) == numbered(100, count)
 
 
-def test_subject_that_nats_refuses_later_closes_the_direct_path(tmp_path):
+def status_of(server):
+    return run_command("cluster", "status", "--server", server.address).out
+
+
+def test_copies_that_nats_refuses_stay_owed(tmp_path):
     users = "no_auth_user: u\nauthorization {{ users = [{{user: u, password: p, permissions: {{ {} }} }}] }}"
-    with Nats(tmp_path / "nats", users.format("")) as shared, NatsClient(shared.url) as nats:
+    with (
+        Nats(tmp_path / "nats", users.format('publish: { deny: "s" }')) as shared,
+        NatsClient(shared.url) as nats,
+    ):
         with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
-            api = server.api()
-            publish_directly(api, nats.subscribe("s"), create(api, "s"))
-            reload(shared, users.format('publish: { deny: "s" }'))
-            with refused(grpc.StatusCode.UNKNOWN, "does not permit"):
-                for value in numbered(3000):
-                    publish(api, "s", value)
-                    time.sleep(PACE)
-            stored = len(read_all(api, "s"))
-            with refused(grpc.StatusCode.UNKNOWN, "does not permit"):
-                publish(api, "s", b"later")
-            assert len(read_all(api, "s")) == stored
+            api, arrived = server.api(), nats.subscribe("s")
+            assert len(publish_many(api, create(api, "s"), numbered(10))) == 10
+            until(lambda: "does not permit this server to publish copies to 's'" in status_of(server))
+            reload(shared, users.format(""))
+            assert values_of(seen(arrived, 10)) == numbered(10)
+            until(lambda: "does not permit" not in status_of(server))
+
+
+def test_copy_above_a_lowered_max_payload_is_reported_and_later_ones_follow(tmp_path):
+    with Nats(tmp_path / "nats") as shared, NatsClient(shared.url) as nats:
+        with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
+            api, arrived = server.api(), nats.subscribe("s")
+            create(api, "s")
+            reload(shared, "max_payload: 1000")
+            assert len(publish_many(api, "s", [bytes(2000), b"small"])) == 2
+            assert values_of(seen(arrived, 1)) == [b"small"]
+            until(lambda: "s/0 from offset 0 to 0: NATS cannot carry" in status_of(server))

@@ -142,7 +142,6 @@ def test_groups_are_independent(api):
         (other, 0),
         ("nope", 1),
         (one, 0),
-        (other, 0),
     ]
 
 

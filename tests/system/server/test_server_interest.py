@@ -105,9 +105,12 @@ class MqttConnection:
     def __init__(self, port):
         self._socket = socket.create_connection(("127.0.0.1", port), TIMEOUT)
         self._input = self._socket.makefile("rb")
-        for packet in b"\x10\x0d\0\4MQTT\4\2\0\0\0\1c", b"\x82\x06\0\1\0\1s\0":  # connect, subscribe to s
-            self._socket.sendall(packet)
-            self._packet()
+        self._socket.sendall(b"\x10\x0d\0\4MQTT\4\2\0\0\0\1c")
+        self._packet()
+
+    def subscribe(self):
+        self._socket.sendall(b"\x82\x06\0\1\0\1s\0")  # to s
+        self._packet()
 
     def _packet(self):
         _, size = self._input.read(2)
@@ -271,6 +274,8 @@ def test_mqtt_subscriber_gets_all_later_messages_and_no_probe(tmp_path, configur
     with loaded(tmp_path, configurations) as (load, servers, port):
         load.wait_saving()
         with closing(MqttConnection(port)) as subscriber:
+            load.wait_traced()  # a probe that was already under way can reach the account's first MQTT client
+            subscriber.subscribe()
             expect_all_later_messages(load, subscriber, servers[0])
             began = time.monotonic()
             while time.monotonic() < began + 2.5:  # the subject is traced again meanwhile

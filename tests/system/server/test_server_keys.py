@@ -232,6 +232,8 @@ def test_plain_nats_messages_get_their_key_from_the_subject(server, api, plain):
             await connection.publish(f"{root}.{number % 10}.level", b"%d" % number)
         await connection.publish(f"{root}.9", b"")
         await connection.flush()
+        # Without acks, only a read shows that the append cannot overtake these messages.
+        await asyncio.to_thread(until, lambda: len(values(api, name, f"{root}.1".encode())) == 4)
         await asyncio.to_thread(append, api, name, f"{root}.1".encode(), b"a", b"b")
         return [(await seen.next_msg(TIMEOUT)).data for _ in range(43 if plain else 42)]
 

@@ -141,9 +141,11 @@ def test_streams_continue_after_an_outage_of_nats(make, nats):
     nats.stop()
     for purpose in ("streams", "acks", "publishes"):
         server.wait_log(f"liftbridge.nats.{purpose}: lost the connection to NATS")
-    code, text = status_of(api.Publish, api_pb2.PublishRequest(stream="orders", value=b"lost"), timeout=10)
+    request = api_pb2.PublishToSubjectRequest(subject="orders", value=b"lost")
+    code, text = status_of(api.PublishToSubject, request, timeout=10)
     assert (code, text) == (grpc.StatusCode.UNKNOWN, "the server has no connection to NATS")
-    assert list(read(api).values()) == [b"before"]
+    assert publish(api, b"meanwhile") == 1
+    assert next(subscription).value == b"meanwhile"
     nats.start()
     publish_again_and_again(api, b"after")
     assert next(subscription).value == b"after"
@@ -221,10 +223,10 @@ def test_missing_nats_permission_is_reported(make, tmp_path):
     with Nats(tmp_path / "one", deny.format('"other"')) as nats:
         server = make("one", {**on(nats), **login}, embedded=False).start()
         api = server.api()
-        create(api, "secret")
+        create(api, "secret", group="workers")  # only its messages pass through NATS
         create(api, "orders")
-        reload(nats, deny.format('"shop.secret"'))
-        until(lambda: Operator(server).Status().troubled)
+        reload(nats, deny.format('"shop.secret", "shop.orders"'))
+        until(lambda: len(Operator(server).Status().troubled) == 2)
         for timeout in (None, 10):  # whether an ack is waited for or not
             request = api_pb2.PublishRequest(stream="secret")
             code, text = status_of(api.Publish, request, timeout=timeout)
@@ -345,12 +347,13 @@ def test_second_signal_ends_the_server_at_once(make):
     server.wait_log("second signal: exiting immediately")
 
 
-def test_sighup_without_reloadable_files_changes_nothing(make):
+def test_sighup_without_reloadable_files_and_sigusr1_change_nothing(make):
     server = make().start()
     api = server.api()
     create(api)
-    os.kill(server.pid, signal.SIGHUP)
-    server.wait_log("SIGHUP")
+    for each in (signal.SIGHUP, signal.SIGUSR1):
+        os.kill(server.pid, each)
+        server.wait_log(each.name)
     assert publish(api, b"1") == 0
     assert server.stop() == 0
 

@@ -94,6 +94,48 @@ def test_stream_without_copies_sends_subscribers_nothing_and_still_records(serve
     assert (stored[-1].value, {each.subject for each in stored}) == (b"from NATS", {load.stream})
 
 
+def test_append_is_copied_as_one_envelope_that_another_stream_stores_as_an_append(server, nats):
+    api, subject = server.api(), fresh()
+    first, second = (create(api, subject=subject, keyed=nullable(True)) for _ in range(2))
+    arrived = nats.subscribe(subject)
+    # The first value ends like the field that marks a record as continued.
+    events = [
+        api_pb2.Event(value=b"\x90\x46\x01"),
+        api_pb2.Event(headers={"h": b"v"}),
+        api_pb2.Event(value=b"3"),
+    ]
+    for appended in events, events[:1]:
+        api.Append(api_pb2.AppendRequest(stream=first, key=b"k", events=appended), timeout=TIMEOUT)
+    append, single = (api_pb2.Message.FromString(arrived.get(timeout=TIMEOUT).data[8:]) for _ in range(2))
+    assert (append.stream, append.key, append.value, list(append.events)) == (first, b"k", b"", events)
+    assert (single.key, single.value, list(single.events)) == (b"k", events[0].value, [])
+    original, recorded = (
+        [(each.key, each.value, each.headers.get("h"), each.continued) for each in read(api, stream, 4)]
+        for stream in (first, second)
+    )
+    assert recorded == original
+
+
+def test_restored_and_mirrored_messages_are_not_copied(server, tmp_path):
+    stream, file = create(server.api()), str(tmp_path / "backup")
+    publish(server.api(), stream, b"old")
+    assert run_command("backup", stream, "-o", file, "--server", server.address).status == 0
+    config = write_sources(tmp_path / "sources.yaml", eu={"servers": [server.address]})
+    with (
+        Server(tmp_path / "target", config) as target,
+        sync.connect(target.address) as client,
+        NatsClient(target.nats_url) as nats,
+    ):
+        arrived = {name: nats.subscribe(name) for name in (stream, "restored")}
+        options = "--as", "restored", "--subject", "restored", "--server", target.address
+        assert run_command("restore", file, *options).status == 0
+        client.cluster.create_mirror(stream, "eu")
+        client.cluster.promote(stream, catch_up=timedelta(minutes=1))
+        for name, copies in arrived.items():
+            assert publish(target.api(), name, b"new").offset == 1
+            assert api_pb2.Message.FromString(copies.get(timeout=TIMEOUT).data[8:]).value == b"new"
+
+
 def test_copies_can_be_turned_off_and_on(server, nats):
     api = server.api()
     arrived = nats.subscribe(stream := create(api))

@@ -14,6 +14,7 @@ from liftbridge.client import InvalidArgumentError, sync
 from liftbridge.proto import api_pb2
 
 MARK = "Liftbridge-Copy-Of"
+ID = "Liftbridge-Copy-Id"  # only the copies of stored messages have it
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +73,7 @@ def test_subscribers_get_plain_messages_that_are_stored_once(servers, client, na
         publish(server.api(), s, b"inbox", ackInbox=f"_INBOX.{fresh()}", **fields)
     copies = received(arrived, len(values))
     assert sorted(each.data for each in copies) == sorted(values)
-    assert {(each.subject, each.reply, *each.headers) for each in copies} == {(s, "", "Type", MARK)}
+    assert {(each.subject, each.reply, *each.headers) for each in copies} == {(s, "", "Type", ID, MARK)}
     assert suffixed.empty()
     found = stored(servers, nats, s, partition)
     assert [each.value for each in found] == values
@@ -163,7 +164,7 @@ def test_headers_that_instruct_nats_are_stored_but_not_sent_to_it(servers, clien
     headers = passed | {"Nats-Trace-Dest": other.encode(), "nats-rollup": b"all"}
     getattr(client, call)(s, b"order", headers=headers)
     [copy] = received(arrived, 1)
-    assert set(copy.headers) == {*passed, "Liftbridge-Copy-Of"}
+    assert set(copy.headers) - {ID} == {*passed, MARK}
     [message] = stored(servers, nats, s)
     assert headers.items() <= dict(message.headers).items()
     assert stored(servers, nats, other) == []
@@ -189,7 +190,7 @@ def test_no_call_lets_a_client_request_a_trace_from_nats(servers, client, nats, 
         api.PublishToSubject(api_pb2.PublishToSubjectRequest(subject=s, **message), timeout=TIMEOUT)
         api.Append(api_pb2.AppendRequest(stream=s, key=b"k", events=[event]), timeout=TIMEOUT)
     for copy in received(arrived, 10):
-        assert set(copy.headers or ()) == ({"X-Nats-Trace-Dest", "Note", MARK} if plain else set())
+        assert set(copy.headers or ()) - {ID} == ({"X-Nats-Trace-Dest", "Note", MARK} if plain else set())
     assert stored(servers, nats, other) == []
 
 

@@ -112,6 +112,7 @@ def test_publish_is_acked_only_by_the_named_stream(api, policy):
     publish(api, streams[0])
     create(api, wide := fresh(), f"{subject}.>")
     for turn, stream in enumerate(streams * 2, 1):
+        read(api, stream, 2 * turn - 1)  # it has the copies of the earlier messages
         ack = publish(api, stream, ackPolicy=policy)
         assert (ack.stream, ack.offset) == (stream, 2 * turn - 1)
         (ack,) = publish_many(api, stream, [b""], ackPolicy=policy)
@@ -124,6 +125,8 @@ def test_publish_is_acked_only_by_the_named_stream(api, policy):
     assert all(answer.ack.stream == answer.ack.correlationId for answer in answers)
     assert read_all(api, wide) == []
     for number, stream in enumerate(streams):
+        if number:
+            read(api, stream, number, 1)
         ack = publish(api, stream, partition=1, ackPolicy=policy)
         assert (ack.stream, ack.offset) == (stream, number)
     read(api, wide, 3)  # the acks were those of other streams
@@ -325,21 +328,18 @@ def test_every_publish_reaches_nats_as_an_envelope(api, nats):
         -1,
     )
     assert (second.stream, second.subject, second.value, second.headers["h"]) == (stream, stream, b"2", b"1")
-    assert (third.value, third.correlationId, third.offset) == (b"3", "c", -1)
-    assert third.ackInbox
+    assert (third.value, third.correlationId, third.ackInbox, third.offset) == (b"3", "", "", -1)
 
 
 def test_acks_of_the_servers_own_calls_do_not_pass_nats(api, nats):
     stream = create(api)
-    messages, acks = nats.subscribe(stream), nats.subscribe("liftbridge-default.ack.>")
+    acks = nats.subscribe("liftbridge-default.ack.>")
     assert publish(api, stream, b"1").offset == 0
     assert len(publish_many(api, stream, [b"2", b"3"])) == 2
-    inboxes = [Message.FromString(messages.get(timeout=TIMEOUT).data[8:]).ackInbox for _ in range(3)]
-    assert all(inbox.startswith("liftbridge-default.ack.") for inbox in inboxes)
     nats.publish("liftbridge-default.ack.end", b"")  # what was sent before has come before
     while (message := acks.get(timeout=TIMEOUT)).subject != "liftbridge-default.ack.end":
-        assert message.subject not in inboxes
-        assert message.data == b"", "only the periodic probes of the NATS route, which are empty, may arrive"
+        is_trace_report = message.data.startswith(b'{"server"')
+        assert is_trace_report or message.data == b"", "only the probes of the NATS route, which are empty"
 
 
 # -- PublishAsync --------------------------------------------------------------------------------------------
@@ -704,6 +704,8 @@ def test_all_streams_on_a_subject_store_a_message(api, nats):
     assert publish(api, name, b"unary").stream == name
     (response,) = async_call(api, PublishRequest(stream=name, value=b"async", correlationId="c"))
     assert (response.ack.stream, response.ack.offset, response.correlationId) == (name, 1, "c")
+    for stream in streams:  # the copies follow the acks, so a message through NATS could overtake them
+        read(api, stream, 2)
     ack = api.PublishToSubject(
         PublishToSubjectRequest(subject=subject, value=b"subject"), timeout=TIMEOUT
     ).ack
@@ -833,12 +835,13 @@ def test_a_half_closed_call_waits_for_its_acks(tmp_path):
             assert sorted(response.ack.offset for response in call) == list(range(100))
 
 
-def test_publishes_fail_during_an_outage_of_nats_and_work_after_it(tmp_path):
+def test_only_publishes_through_nats_fail_during_its_outage(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         config = {"nats.servers": [nats.url]}
         with Server(tmp_path / "server", config, embedded=False) as server:
             api = server.api()
             stream = create(api)
+            balanced = create(api, group="workers")
             requests = RequestQueue()
             call = api.PublishAsync(iter(requests), timeout=4 * TIMEOUT)
             requests.send(stream=stream, value=b"before", correlationId="0")
@@ -850,31 +853,35 @@ def test_publishes_fail_during_an_outage_of_nats_and_work_after_it(tmp_path):
             nats.stop()
             for connection in ("streams", "acks", "publishes"):
                 server.wait_log(f"liftbridge.nats.{connection}: lost the connection to NATS")
+            with refused(grpc.StatusCode.UNKNOWN, "NATS"):
+                api.PublishToSubject(PublishToSubjectRequest(subject=stream))
             for timeout in (None, TIMEOUT):
                 for policy in (LEADER, NONE):
                     with refused(grpc.StatusCode.UNKNOWN, "NATS"):
-                        api.Publish(PublishRequest(stream=stream, ackPolicy=policy), timeout=timeout)
-            with refused(grpc.StatusCode.UNKNOWN, "NATS"):
-                api.PublishToSubject(PublishToSubjectRequest(subject=stream))
+                        api.Publish(PublishRequest(stream=balanced, ackPolicy=policy), timeout=timeout)
+                    api.Publish(
+                        PublishRequest(stream=stream, value=b"down", ackPolicy=policy), timeout=timeout
+                    )
+                    assert next(subscription).value == b"down"
             for policy in (LEADER, NONE):
-                requests.send(stream=stream, correlationId="down", ackPolicy=policy)
+                requests.send(stream=balanced, correlationId="down", ackPolicy=policy)
                 response = next(call)
                 assert (response.asyncError.code, response.correlationId) == (
                     PublishAsyncError.INTERNAL,
                     "down",
                 )
                 assert response.HasField("ack")
+            requests.send(stream=stream, value=b"down", correlationId="1")
+            assert next(call).ack.offset == 5
             nats.start()
             # Three connections come back one by one; a message is acked when all have.
-            until(lambda: _stored(api, stream))
-            newest = partition_metadata(api, stream).newestOffset
-            requests.send(stream=stream, value=b"after", correlationId="1")
+            until(lambda: _stored(api, balanced))
+            requests.send(stream=stream, value=b"after", correlationId="2")
             response = next(call)
-            assert (response.ack.offset, response.correlationId) == (newest + 1, "1")
+            assert (response.ack.offset, response.correlationId) == (6, "2")
             requests.close()
             assert drain(call) == ([], grpc.StatusCode.OK)
-            values = [next(subscription).value for _ in range(newest + 1)]
-            assert values == [b"again"] * newest + [b"after"]
+            assert [next(subscription).value for _ in range(2)] == [b"down", b"after"]
 
 
 def _stored(api, stream):

@@ -6,7 +6,7 @@ from itertools import accumulate
 
 import grpc
 import pytest
-from batch_calls import BY_KEY, batch, numbers, publish_batch, publish_batches, results
+from batch_calls import BY_KEY, SPREAD, batch, numbers, publish_batch, publish_batches, results
 from calls import TIMEOUT, NatsClient, RequestQueue, create, fresh, nullable, publish, read, read_all, refused
 from harness import Api, Server
 from rounds import soak
@@ -64,6 +64,41 @@ def test_keys_choose_partitions(api, settings, partition):
     assert response.partitions == [partition_of_key(key, 3) for key in keys]
     logs = [stored(api, stream, number) for number in range(3)]
     assert [logs[p][offset] for p, offset in zip(response.partitions, response.offsets, strict=True)] == keys
+
+
+@pytest.mark.parametrize("producer", [0, 7])
+def test_spreading_places_keys_as_usual_and_the_other_messages_evenly(api, producer):
+    stream, keys = create(api, partitions=3, keyed=ON), numbers(10)
+    messages = [*keys[:9], *({"key": key, "value": key} for key in keys)]
+    response = publish_batch(api, stream, messages, partition=SPREAD, producer=producer)
+    assert sorted(response.partitions[:9]) == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+    assert response.partitions[9:] == [partition_of_key(key, 3) for key in keys]
+    logs = [stored(api, stream, number) for number in range(3)]
+    places = zip(response.partitions, response.offsets, strict=True)
+    assert [logs[partition][offset] for partition, offset in places] == keys[:9] + keys
+
+
+def test_spread_messages_keep_the_partitions_of_their_numbers(api):
+    stream = create(api, partitions=3)
+
+    def send(first, end):
+        response = publish_batch(
+            api, stream, numbers(end - first), partition=SPREAD, producer=7, number=first
+        )
+        return list(zip(response.partitions, results(response), strict=True))
+
+    places = send(1020, 1072)
+    # Every release has to choose these, because a resend can reach a server of another one.
+    assert [partition for partition, _ in places] == [2, 0, 1, 2, *[0] * 16, *[1] * 16, *[2] * 16]
+    assert send(1020, 1030) + send(1030, 1072) == places
+
+
+def test_single_messages_rotate_over_paused_partitions_too(api):
+    stream = create(api, partitions=2)
+    api.PauseStream(api_pb2.PauseStreamRequest(name=stream), timeout=TIMEOUT)
+    for value in numbers(4):
+        publish(api, stream, value, partition=SPREAD)
+    assert sorted(len(stored(api, stream, number)) for number in range(2)) == [2, 2]
 
 
 def test_refusal_affects_only_its_message(api):

@@ -188,11 +188,13 @@ def test_client_gets_what_its_rights_allow(tmp_path):
     assert [(each.client, each.messages) for each in everything.publishers] == [("admin", 1)]
     assert (some.publishers, some.sources) == ((), None)
     assert some.publishers_incomplete == (
-        "publishers are not known: this client lacks the permission DescribeReaders",
+        "publishers are not known: this client lacks the permission DescribeReaders, "
+        "which the role observe on the stream includes",
     )
     assert (some.groups, list(some.cursors), some.subscriptions) == (everything.groups, ["c"], ())
     assert some.incomplete == (
-        "subscriptions and work queues are not known: this client lacks the permission DescribeReaders",
+        "subscriptions and work queues are not known: this client lacks the permission DescribeReaders, "
+        "which the role observe on the stream includes",
     )
     assert nothing == sync.StreamReaders(incomplete=nothing.incomplete)
     assert [each.split()[0] for each in nothing.incomplete] == ["subscriptions", "groups", "cursors"]

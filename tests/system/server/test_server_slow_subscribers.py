@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from urllib.parse import urlsplit
 
 from calls import TIMEOUT, NatsClient, create, read_all
-from harness import Server, run_command
+from harness import Server
 
 from liftbridge.proto import api_pb2
 
@@ -41,7 +41,7 @@ def stalling_subscriber(url, subject):
         yield
 
 
-def test_subscriber_that_does_not_read_holds_back_only_its_stream(tmp_path):
+def test_subscriber_that_does_not_read_delays_only_the_copies_of_its_stream(tmp_path):
     def publish_burst():
         """Publish to `logs` and then to `orders`, and return whether `orders` has overtaken on NATS."""
         values = [b"%06d" % number + bytes(10_000) for number in range(len(logs), len(logs) + BURST)]
@@ -58,9 +58,6 @@ def test_subscriber_that_does_not_read_holds_back_only_its_stream(tmp_path):
         logs.extend(int(value[:6]) for value in seen if value != b"order")
         return seen[-1] != b"order"
 
-    def status():
-        return run_command("cluster", "status", "--server", server.address)
-
     with Server(tmp_path, nats=NATS_CONFIG) as server, NatsClient(server.nats_url) as nats:
         api, logs = server.api(), []
         for name in ("logs", "orders"):
@@ -68,9 +65,5 @@ def test_subscriber_that_does_not_read_holds_back_only_its_stream(tmp_path):
         copies = nats.subscribe("shop.*")
         with stalling_subscriber(server.nats_url, "shop.logs"):
             assert sum(publish_burst() for _ in range(BURSTS)), "no order has overtaken the logs"
-            done = status()
-        assert done.out.startswith("Not all is well"), done
-        assert "publishing to stream 'logs' is held back" in done.out and "orders" not in done.out, done
-        assert "`liftbridge stream edit logs --no-nats-copies`" in done.out
         assert logs == list(range(BURSTS * BURST))
         assert [int(each.value[:6]) for each in read_all(api, "logs")] == logs

@@ -60,7 +60,6 @@ def test_unknown_streams_and_groups_are_entries_not_errors(api):
     assert [(entry.name, entry.error) for entry in metadata.streamMetadata] == [
         ("nope", 1),
         ("orders", 0),
-        ("nope", 1),
     ]
     assert [(group.groupId, group.error) for group in metadata.groupMetadata] == [("g", 1)]
     assert not metadata.streamMetadata[0].partitions

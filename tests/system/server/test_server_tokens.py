@@ -12,6 +12,7 @@ from harness import Server, run_command
 from secured import Files
 
 import liftbridge.client as lc
+from liftbridge.admin.token_updates import change_token_file
 from liftbridge.client._connections import connection
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import token_file as tokens
@@ -93,7 +94,7 @@ def api_of(files, server, token):
 
 
 def revoke(files, server, name):
-    tokens.change(files.tokens, lambda entries: tuple(each for each in entries if each.name != name))
+    change_token_file(files.tokens, lambda entries: tuple(each for each in entries if each.name != name))
     reload(files, server)
 
 
@@ -130,7 +131,7 @@ def test_publishes_on_one_connection_have_the_rights_of_their_own_token(files, s
 
 def test_password_identifies_a_client(files, server):
     entry, credentials = tokens.with_password("ann", NEVER, PASSWORD)
-    tokens.change(files.tokens, lambda entries: (*entries, entry))
+    change_token_file(files.tokens, lambda entries: (*entries, entry))
     reload(files, server)
     ann = api_of(files, server, credentials)
     pending = [ann.Publish.future(api_pb2.PublishRequest(stream="s"), timeout=TIMEOUT) for _ in range(20)]
@@ -180,7 +181,7 @@ def test_revoked_token_gets_no_permission_from_another_token_of_its_client(files
 
     assert publish_with(old).ack.stream == publish_with(new).ack.stream == "s"
     digest = tokens.digest_of(old)
-    tokens.change(files.tokens, lambda entries: tuple(each for each in entries if each.digest != digest))
+    change_token_file(files.tokens, lambda entries: tuple(each for each in entries if each.digest != digest))
     reload(files, server)
     assert publish_with(new).ack.stream == "s"
     assert publish_with(old).asyncError.code == api_pb2.PublishAsyncError.PERMISSION_DENIED
@@ -191,7 +192,7 @@ def test_revoked_token_gets_no_permission_from_another_token_of_its_client(files
 def test_revoked_token_ends_calls_without_a_signal(files, server):
     brief = api_of(files, server, new_token(files, server, "brief"))
     running = subscribe(brief, "s")
-    tokens.change(files.tokens, lambda entries: tuple(each for each in entries if each.name != "brief"))
+    change_token_file(files.tokens, lambda entries: tuple(each for each in entries if each.name != "brief"))
     assert drain(running)[1] is STRANGER
     with refused(STRANGER):
         publish(brief, "s")

@@ -22,6 +22,7 @@ from pathlib import Path
 import trio
 from chaos.stub_producers import RESPONSE_SECONDS
 
+from liftbridge.admin.token_updates import change_token_file
 from liftbridge.client import LiftbridgeError, Move
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import token_file
@@ -61,7 +62,7 @@ class Tokens:
             token_file.with_token("shop", int(time.time()) + TOKEN_SECONDS * number)
             for number in range(1, TOKEN_COUNT)
         ]
-        token_file.change(directory / "tokens", lambda _: (lasting, *(entry for entry, _ in self._expiring)))
+        change_token_file(directory / "tokens", lambda _: (lasting, *(entry for entry, _ in self._expiring)))
         self.settings = {
             f"tls.client.authz.{name}": directory / name for name in ("model", "policy", "tokens")
         }

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from liftbridge.admin.connection import ENV_PREFIX
+from liftbridge.protocol.client_variables import ENV_PREFIX
 from liftbridge.util.processes import OWN_GROUP
 
 CONSOLE_PORT = 8292

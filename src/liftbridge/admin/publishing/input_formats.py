@@ -16,9 +16,10 @@ import contextlib
 import os
 import re
 import sys
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from itertools import repeat
+from typing import TYPE_CHECKING, Any
 
 from liftbridge.admin.deferred import anyio, lc, trio
 from liftbridge.admin.errors import CommandError, ExitStatus
@@ -42,13 +43,6 @@ _FIELDS = {"value", "value_base64", "key", "key_base64", "headers", "partition"}
 _IGNORED_FIELDS = {"stream", "offset", "timestamp", "time", "subject", "reply", "continued"}
 
 
-class NumberedInputMessage(NamedTuple):
-    """A message with its 1-based position in the input."""
-
-    number: int
-    message: Outgoing
-
-
 @dataclass(frozen=True)
 class MessageDefaults:
     """The key, headers, partition and key separator that the command line sets for every message."""
@@ -68,6 +62,15 @@ class MessageDefaults:
                 raise CommandError(text + hint, ExitStatus.USAGE)
             key, _, value = value.partition(self.separator)
         return lc.Outgoing(value, key, self.headers or {}, self.partition)
+
+    def all_outgoing(self, values: list[bytes]) -> list[Outgoing]:
+        """Act like `outgoing` for many values, but leave out those that lack the key separator."""
+        new, kind = tuple.__new__, lc.Outgoing  # which is twice as fast as the constructor
+        headers, partition = self.headers or {}, self.partition
+        if self.separator is None:
+            return [new(kind, (value, self.key, headers, partition)) for value in values]
+        parts = map(bytes.partition, values, repeat(self.separator))
+        return [new(kind, (value, key, headers, partition)) for key, found, value in parts if found]
 
 
 def key_separator(text: str) -> bytes:
@@ -148,21 +151,25 @@ class PublishInputReader:
         self.bytes_read = 0
         self.blank = 0
 
-    async def batches(self) -> AsyncIterator[list[NumberedInputMessage]]:
+    async def batches(self) -> AsyncIterator[list[Outgoing]]:
         """Yield the messages in batches, in input order.
 
         If the input is unreadable or invalid, yield the messages before the error and then
         raise CommandError.
         """
-        number = 0
         last = False
         while not last:
             chunk = await self._read()
             last = not chunk
             if self._text is not None:
                 chunk = self._text.feed(chunk, last=last)
-            batch: list[NumberedInputMessage] = []
-            for line, record in self._reader.feed(chunk, last=last):
+            records = self._reader.feed(chunk, last=last)
+            if plain := self._plain_messages(records):
+                for first in range(0, len(plain), MAX_BATCH_MESSAGES):
+                    yield plain[first : first + MAX_BATCH_MESSAGES]
+                continue
+            batch: list[Outgoing] = []
+            for line, record in records:
                 try:
                     message = self._message(record, line, alone=last and line == 1)
                 except CommandError:
@@ -172,8 +179,7 @@ class PublishInputReader:
                 if message is None:
                     self.blank += 1
                     continue
-                number += 1
-                batch.append(NumberedInputMessage(number, message))
+                batch.append(message)
                 if len(batch) >= MAX_BATCH_MESSAGES:
                     yield batch
                     batch = []
@@ -190,6 +196,22 @@ class PublishInputReader:
             raise CommandError(f"{self._name}: {error.strerror}", ExitStatus.USAGE) from error
         self.bytes_read += len(chunk)
         return chunk
+
+    def _plain_messages(self, records: Iterable[tuple[int, Any]]) -> list[Outgoing]:
+        """Convert all records at once, or return nothing if one of them needs the checks of `_message`."""
+        if self._form in ("json", "csv"):
+            return []
+        values = [record for _, record in records]
+        if self._trimmed:
+            text = b"\n".join(values)
+            if b"\r" in text or not all(map(bytes.strip, values)):
+                return []
+            try:
+                text.decode()
+            except UnicodeDecodeError:
+                return []
+        messages = self._defaults.all_outgoing(values)
+        return messages if len(messages) == len(values) else []
 
     def _message(self, record: Any, line: int, *, alone: bool) -> Outgoing | None:
         """Convert a record to a message, or None for a blank line. `alone` means the input has no others."""
@@ -330,7 +352,7 @@ class RateLimiter:
         self._began: float | None = None
         self._count = 0
 
-    async def parts(self, batch: list[NumberedInputMessage]) -> AsyncIterator[list[NumberedInputMessage]]:
+    async def parts(self, batch: list[Outgoing]) -> AsyncIterator[list[Outgoing]]:
         """Yield slices of `batch`, each when it is due."""
         if self._rate is None:
             yield batch

@@ -40,6 +40,8 @@ async def publish(
     wrong_input: CommandError | None = None
     async with bridge.opened(), trio.open_nursery() as tasks, sender:
         tasks.start_soon(bridge.call_asyncio, partial(_send_batches, url, credentials, subject, receiver))
+        # NATS gives a client only two seconds to log in, so parsing the input has to wait for that.
+        await sender.send(())
         try:
             async for values in batches:
                 await sender.send(values)

@@ -26,6 +26,8 @@ from liftbridge.util.formatting import duration_text
 PurgeLimit: TypeAlias = "int | datetime | lc.Timestamp | None"
 """The offset or time before which messages are purged, or None for all of them."""
 _MAX_LISTED = 10
+# The beginnings of the names of the settings that can remove messages.
+_REMOVING = ("retention_", "compact_")
 
 
 class PlanOutdatedError(CommandError):
@@ -140,7 +142,7 @@ async def plan_edit(
     client: lc.Client, name: str, settings: Mapping[str, Any], reset: Collection[str]
 ) -> Removal:
     """Return what an edit of a stream's settings would remove."""
-    if not any(each.startswith(("retention_", "compact_")) for each in (*settings, *reset)):
+    if not any(each.startswith(_REMOVING) for each in (*settings, *reset)):
         return Removal(name, 0, 0)
     created = await creation_time(client, name)
     try:
@@ -152,6 +154,8 @@ async def plan_edit(
         f"{text[0].upper()}{text[1:]}."
         for text in await lost_delayed_jobs(client, name, plan.retention_max_age)
     ]
+    if created and any(each.startswith(_REMOVING) for each in reset) and (await client.stream(name)).mirror:
+        doubts.append(f"Mirror {name!r} would adopt its source's limits, which may remove messages for good.")
     if plan.uncounted:
         numbers = ", ".join(map(str, plan.uncounted[:_MAX_LISTED])) + ", ..." * (
             len(plan.uncounted) > _MAX_LISTED

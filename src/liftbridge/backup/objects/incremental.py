@@ -225,8 +225,9 @@ class IncrementalBackup(StreamExporter):
         reporter: BackupReporter,
         *,
         plain_text: bool,
+        access: bytes,
     ) -> None:
-        super().__init__(client, names, self._take, reporter, plain_text=plain_text)
+        super().__init__(client, names, self._take, reporter, plain_text=plain_text, access=access)
         self.manifest = BackupManifest()
         self.missed = Counter[str]()
         self.expired = Counter[str]()

@@ -16,7 +16,9 @@ from __future__ import annotations
 import os
 import re
 import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -34,6 +36,8 @@ MAX_CONCURRENT_REQUESTS = 128
 _FAIL_FAST_LIMITS = timedelta(seconds=15), {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
 # The library's backoff is random and may stay short, so retries are limited by time and not by count.
 _RETRY_LIMITS = timedelta(minutes=5), {"max_retries": 1 << 20, "retry_timeout": timedelta(minutes=3)}
+# The pauses before repeating a request after a temporary error that the library does not retry.
+_RETRY_PAUSES = 0.1, 0.5, 2.0, 5.0
 
 _T = TypeVar("_T")
 
@@ -77,6 +81,10 @@ class ObjectExistsError(ObjectStoreError):
 
 class _StorageBusyError(ObjectStoreError):
     """The storage responded that it is temporarily unavailable."""
+
+
+class _InterruptedRequestError(ObjectStoreError):
+    """A request has met a concurrent one, has been too slow, or has lost its connection."""
 
 
 class ListedObject(NamedTuple):
@@ -213,6 +221,13 @@ class ObjectStore:
     def _request(self, doing: str, request: Callable[[Any], _T], hasty: bool = False) -> _T:
         with self._lock:
             self.requests += 1
+        for pause in _RETRY_PAUSES if self._answered and not hasty else ():
+            with suppress(_InterruptedRequestError):
+                return self._attempt(doing, request, hasty)
+            time.sleep(pause)
+        return self._attempt(doing, request, hasty)
+
+    def _attempt(self, doing: str, request: Callable[[Any], _T], hasty: bool) -> _T:
         at = self._patient if self._answered and not hasty else self._hasty
         try:
             result = self._call(doing, lambda: request(at))
@@ -231,7 +246,9 @@ class ObjectStore:
         except (BaseError, OSError, ValueError) as error:
             why, status = self._cause(str(error), deleting=doing.startswith("delete"))
             kind = ObjectStoreError
-            if isinstance(error, AlreadyExistsError):
+            if _INTERRUPTED.search(str(error)):
+                kind = _InterruptedRequestError
+            elif isinstance(error, AlreadyExistsError):
                 kind = ObjectExistsError
             elif "status code: 503" in str(error):
                 kind = _StorageBusyError
@@ -324,6 +341,7 @@ class ObjectStore:
 
 
 _PROXY = re.compile(r"(https?|all)_proxy", re.IGNORECASE)
+_INTERRUPTED = re.compile(r"<Code>(ConditionalRequestConflict|RequestTimeout)<|kind: ConnectionReset")
 _NO_BUCKET = re.compile(r"NoSuchBucket|ContainerNotFound")
 _WRONG_REGION = re.compile(r"<Region>|PermanentRedirect|incorrectly configured region|IllegalLocation")
 _NO_CREDENTIALS = re.compile(

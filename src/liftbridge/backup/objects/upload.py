@@ -54,6 +54,7 @@ async def back_up(
     keep: KeepPolicy | None,
     deletions: bool,
     plain_text: bool = False,
+    access: bytes = b"",
 ) -> BackupAttempt:
     """Make a backup in object storage.
 
@@ -64,6 +65,7 @@ async def back_up(
         keep: which backups to keep afterwards. None keeps all.
         deletions: whether a stream that is deleted meanwhile makes the backup incomplete.
         plain_text: whether encrypted streams may be stored as plain text, instead of being refused.
+        access: the encoded tokens and grants of the cluster.
     """
     address = StorageAddress.of(url)
     if address.number is not None:
@@ -74,7 +76,7 @@ async def back_up(
         await _blocking(lease.take)
         await _wait_for_others(store, lease, reporter)
         upload = BackupAttempt(store, client, reporter, full=full)
-        fault = await upload.make(names, deletions=deletions, plain_text=plain_text)
+        fault = await upload.make(names, deletions=deletions, plain_text=plain_text, access=access)
         upload.deleted = await _blocking(upload.clean_up, lease, keep)
         await _blocking(upload.remove_erased)
     finally:
@@ -136,7 +138,9 @@ class BackupAttempt:
         self._left: list[str] = []
         """Objects that interrupted attempts have left."""
 
-    async def make(self, names: Sequence[str], *, deletions: bool, plain_text: bool) -> BackupError | None:
+    async def make(
+        self, names: Sequence[str], *, deletions: bool, plain_text: bool, access: bytes
+    ) -> BackupError | None:
         """Upload the objects and the manifest. Return the error that describes any gaps, or None."""
         store = self.store
         summary = self.summary
@@ -161,6 +165,7 @@ class BackupAttempt:
                 uploads,
                 self._reporter,
                 plain_text=plain_text,
+                access=access,
             )
             await backup.run()
         fault = backup.fault(deletions=deletions)

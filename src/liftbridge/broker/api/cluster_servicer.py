@@ -9,8 +9,11 @@ Tests: tests/client/cluster_api/test_client_operators.py.
 from __future__ import annotations
 
 from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.authz.listings import check_whole_group, visible_part
+from liftbridge.broker.authz.questions import check_access
 from liftbridge.broker.authz.recording import RecordingPermission
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.cluster_admin.access import AccessAdmin
 from liftbridge.broker.cluster_admin.brokers import BrokerAdmin
 from liftbridge.broker.cluster_admin.leaders import LeaderElector
 from liftbridge.broker.cluster_admin.moves import ReplicaMover
@@ -26,6 +29,7 @@ from liftbridge.broker.status.explaining import ExplainHandler
 from liftbridge.broker.status.reports import HealthReportCollector
 from liftbridge.broker.status.stream_readers import DescribeReadersHandler
 from liftbridge.broker.stream_admin.creation import StreamCreator
+from liftbridge.broker.stream_admin.definitions import fetch_definitions
 from liftbridge.broker.stream_admin.edit_plans import StreamEditPlanner
 from liftbridge.broker.stream_admin.editing import StreamEditor
 from liftbridge.broker.stream_admin.purging import StreamPurger
@@ -42,6 +46,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self,
         services: ServiceRegistry,
         *,
+        access: AccessAdmin,
         creator: StreamCreator,
         editor: StreamEditor,
         edit_planner: StreamEditPlanner,
@@ -57,6 +62,8 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     ) -> None:
         self.forwarder = forwarder
         self._authorizer = services[AccessControlService].authorizer
+        self._access = access
+        self._config = services.config
         self._data = services.data
         self._controller = services[ClusterService].controller
         self._mover = ReplicaMover(services[ClusterService])
@@ -87,7 +94,13 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def DescribeStreams(
         self, input_message: cluster_pb2.DescribeStreamsRequest, request: RpcRequest
     ) -> cluster_pb2.DescribeStreamsResponse:
-        return await self._describer.describe(input_message)
+        response = await self._describer.describe(input_message)
+        return visible_part(self._authorizer, request.context, input_message, response)
+
+    async def CheckAccess(
+        self, input_message: cluster_pb2.CheckAccessRequest, request: RpcRequest
+    ) -> cluster_pb2.CheckAccessResponse:
+        return check_access(self._authorizer, input_message)
 
     async def FetchInventory(
         self, input_message: cluster_pb2.FetchInventoryRequest, request: RpcRequest
@@ -111,6 +124,36 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     ) -> cluster_pb2.HoldUpgradeResponse:
         await self._upgrade.hold()
         return cluster_pb2.HoldUpgradeResponse(upgrade=await self._upgrade.status())
+
+    async def ListAccess(
+        self, input_message: cluster_pb2.ListAccessRequest, request: RpcRequest
+    ) -> cluster_pb2.ListAccessResponse:
+        return await self._access.describe()
+
+    async def ChangeGrants(
+        self, input_message: cluster_pb2.ChangeGrantsRequest, request: RpcRequest
+    ) -> cluster_pb2.ChangeGrantsResponse:
+        return await self._access.change_grants(input_message, request.context)
+
+    async def CreateToken(
+        self, input_message: cluster_pb2.CreateTokenRequest, request: RpcRequest
+    ) -> cluster_pb2.CreateTokenResponse:
+        return await self._access.create_token(input_message, request.context)
+
+    async def RevokeTokens(
+        self, input_message: cluster_pb2.RevokeTokensRequest, request: RpcRequest
+    ) -> cluster_pb2.RevokeTokensResponse:
+        return await self._access.revoke_tokens(input_message, request.context)
+
+    async def ExportAccess(
+        self, input_message: cluster_pb2.ExportAccessRequest, request: RpcRequest
+    ) -> cluster_pb2.ExportAccessResponse:
+        return await self._access.export()
+
+    async def RestoreAccess(
+        self, input_message: cluster_pb2.RestoreAccessRequest, request: RpcRequest
+    ) -> cluster_pb2.RestoreAccessResponse:
+        return await self._access.restore(input_message.access, request.context)
 
     async def RemoveBroker(
         self, input_message: cluster_pb2.RemoveBrokerRequest, request: RpcRequest
@@ -144,16 +187,19 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def DescribeGroups(
         self, input_message: cluster_pb2.DescribeGroupsRequest, request: RpcRequest
     ) -> cluster_pb2.DescribeGroupsResponse:
-        return await self._groups.describe(input_message)
+        response = await self._groups.describe(input_message)
+        return visible_part(self._authorizer, request.context, input_message, response)
 
     async def ResetGroup(
         self, input_message: cluster_pb2.ResetGroupRequest, request: RpcRequest
     ) -> cluster_pb2.ResetGroupResponse:
+        await check_whole_group(self._authorizer, request.context, input_message, self._groups.streams_of)
         return await self._groups.reset(input_message)
 
     async def DeleteGroup(
         self, input_message: cluster_pb2.DeleteGroupRequest, request: RpcRequest
     ) -> cluster_pb2.DeleteGroupResponse:
+        await check_whole_group(self._authorizer, request.context, input_message, self._groups.streams_of)
         return cluster_pb2.DeleteGroupResponse(positions=await self._groups.delete(input_message.group))
 
     async def DeleteGroupStream(
@@ -165,6 +211,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def SkipMessage(
         self, input_message: cluster_pb2.SkipMessageRequest, request: RpcRequest
     ) -> cluster_pb2.SkipMessageResponse:
+        await check_whole_group(self._authorizer, request.context, input_message, self._groups.streams_of)
         return await self._groups.skip(input_message)
 
     async def DescribeReaders(
@@ -223,6 +270,17 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self, input_message: cluster_pb2.PlanStreamEditRequest, request: RpcRequest
     ) -> cluster_pb2.PlanStreamEditResponse:
         return await self._edit_planner.plan(input_message)
+
+    async def EditQueue(
+        self, input_message: cluster_pb2.EditQueueRequest, request: RpcRequest
+    ) -> cluster_pb2.EditQueueResponse:
+        return await self._editor.edit_queue(input_message)
+
+    async def FetchDefinitions(
+        self, input_message: cluster_pb2.FetchDefinitionsRequest, request: RpcRequest
+    ) -> cluster_pb2.FetchDefinitionsResponse:
+        response = await fetch_definitions(self._config, self._controller)
+        return visible_part(self._authorizer, request.context, input_message, response)
 
     async def ExplainMessage(
         self, input_message: cluster_pb2.ExplainMessageRequest, request: RpcRequest

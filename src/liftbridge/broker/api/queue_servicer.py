@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
+from liftbridge.broker.authz import RpcAuthorizer
+from liftbridge.broker.authz.listings import visible_part
 from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.queues.workers import WorkerHandler
@@ -18,7 +20,14 @@ from liftbridge.proto import queue_pb2 as pb
 class QueueServicer(queue_grpc.QueueServicer):
     """The implementation of the gRPC service `liftbridge.queue.Queue`."""
 
-    def __init__(self, workers: WorkerHandler, admin: QueueAdmin, forwarder: RpcForwarder) -> None:
+    def __init__(
+        self,
+        workers: WorkerHandler,
+        admin: QueueAdmin,
+        forwarder: RpcForwarder,
+        authorizer: RpcAuthorizer | None,
+    ) -> None:
+        self._authorizer = authorizer
         self.forwarder = forwarder
         self._workers = workers
         self._admin = admin
@@ -35,12 +44,16 @@ class QueueServicer(queue_grpc.QueueServicer):
         self, input_message: pb.ListQueuesRequest, request: RpcRequest
     ) -> pb.ListQueuesResponse:
         names = await self._admin.names(input_message.stream)
-        return pb.ListQueuesResponse(queues=[pb.QueueName(stream=name, group=group) for name, group in names])
+        response = pb.ListQueuesResponse(
+            queues=[pb.QueueName(stream=name, group=group) for name, group in names]
+        )
+        return visible_part(self._authorizer, request.context, input_message, response)
 
     async def DescribeQueues(
         self, input_message: pb.DescribeQueuesRequest, request: RpcRequest
     ) -> pb.DescribeQueuesResponse:
-        return await self._admin.describe(input_message.stream, input_message.group)
+        response = await self._admin.describe(input_message.stream, input_message.group)
+        return visible_part(self._authorizer, request.context, input_message, response)
 
     async def RetryDeadJobs(
         self, input_message: pb.RetryDeadJobsRequest, request: RpcRequest

@@ -9,6 +9,8 @@ Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_ev
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import trio
 
 from liftbridge.broker.api.client_servicer import ApiServicer
@@ -18,6 +20,7 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.authorizer import identity_of
 from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.cluster_admin.access import AccessAdmin
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.cursors.handler import CursorHandler
 from liftbridge.broker.cursors.initializer import CursorInitializer
@@ -36,6 +39,7 @@ from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.groups.coordinators import REPORT
 from liftbridge.broker.groups.heartbeats import GroupHeartbeatHandler
 from liftbridge.broker.groups.lag import GroupLagMonitor
+from liftbridge.broker.groups.patterns import PatternSubscriber
 from liftbridge.broker.groups.starts import GroupStartPositionWriter
 from liftbridge.broker.groups.stuck import StuckGroupDetector
 from liftbridge.broker.internal_streams.activity import ActivityPublisher
@@ -53,7 +57,6 @@ from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, b
 from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.queues.workers import WorkerHandler
 from liftbridge.broker.quotas.service import QuotaService
-from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.restoring.handler import RestoreHandler
 from liftbridge.broker.restoring.state_stores import ClusterStateStores
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
@@ -105,6 +108,7 @@ class ApiService(BaseServerService):
         cluster = self._cluster_service.cluster
         controller = self._cluster_service.controller
         self._groups = ConsumerGroupManager(controller, services.config.groups)
+        self._access = AccessAdmin(services)
         self._editor = StreamEditor(services)
         self._edit_planner = StreamEditPlanner(services)
         self._purger = StreamPurger(services)
@@ -148,6 +152,7 @@ class ApiService(BaseServerService):
         except NatsPermissionError as error:
             raise ServerStartError(f"acks cannot reach this server: {error}") from error
         await cluster_service.cluster.wait_active()
+        self._access.enforce()
         await partitions.replicas.remover.clean_up()
         for stream in list(cluster_service.controller.state.streams.values()):
             await partitions.replicas.wait_ready(stream)
@@ -199,7 +204,7 @@ class ApiService(BaseServerService):
         self._cluster_service.upgrade.before_finish(age_limits.store)
         self.tasks.start_soon(retrying, "upgrade", age_limits.run)
         workers = WorkerHandler(self._queues, authorizer, services[QuotaService], forwarder)
-        creator = StreamCreator(services, queue_admin)
+        creator = StreamCreator(services, queue_admin, self._queues.dead_letters)
         clients = self._client_servicer(cursors, group_starts, creator, responses, forwarder, guard)
         stores = ClusterStateStores(
             state, cursors, listing, missing_cursors, self._queues.store, self._erasing
@@ -207,6 +212,7 @@ class ApiService(BaseServerService):
         services[MirrorService].use_stores(stores)
         operators = ClusterServicer(
             services,
+            access=self._access,
             creator=creator,
             editor=self._editor,
             edit_planner=self._edit_planner,
@@ -221,10 +227,19 @@ class ApiService(BaseServerService):
             forwarder=forwarder,
         )
         if authorizer is not None:
-            authorizer.changed = replicas.routes.table.touch
+            authorizer.on_change.append(replicas.routes.table.touch)
+            authorizer.rules.recorders = partitions.publisher.paths.recorders
+            authorizer.rules.has_stream = lambda name: name in state.streams
+            authorizer.rules.streams_of_member = self._streams_of_member
         self._connections.rpc.add([ReflectionServicer(), AlphaReflectionServicer()], starting=True)
-        servicers = [clients, operators, QueueServicer(workers, queue_admin, forwarder)]
+        servicers = [clients, operators, QueueServicer(workers, queue_admin, forwarder, authorizer)]
         self._connections.rpc.add(servicers, guard=guard)
+
+    def _streams_of_member(self, client: str, name: str, consumer: str) -> Iterable[str]:
+        group = self._cluster_service.controller.state.groups.get(name)
+        member = None if group is None else group.members.get(consumer)
+        # A member with patterns outlasts the loss of a right, which only takes that stream from it.
+        return () if member is None or member.client == client else member.share
 
     def _start_internal_streams(self) -> CursorStore:
         """Start the tasks of `__cursors` and `__activity`, and return the store of the cursors."""
@@ -261,7 +276,9 @@ class ApiService(BaseServerService):
                 services, self.tasks, lookup, self._subscriptions, self._groups.fences, forwarder
             ),
             forwarder,
+            PatternSubscriber(controller, services[AccessControlService].authorizer, group_starts),
         )
+        self.tasks.start_soon(retrying, "group", local.patterns.run)
         self._consume = ConsumeHandler(services, self.tasks, self._groups, cursors, local)
         self._publishing = PublishHandlers(services, self._publishers)
         return ApiServicer(
@@ -290,7 +307,7 @@ class ApiService(BaseServerService):
             await transfer_leaderships(self._services)
         # A server that was removed from the cluster leads nothing any more, but may still hold messages that
         # it must hand to the new leaders of its former partitions.
-        await self._services[ReplicationService].held_messages.wait_all_taken()
+        await self._partitions.held_messages.wait_all_taken()
         with trio.move_on_after(HEALTH_NOTIFY_TIMEOUT):
             await health.wait_notified()
         await self._forwarder.go_subscriptions.before_ending_publishers()

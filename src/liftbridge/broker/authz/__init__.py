@@ -1,14 +1,17 @@
-"""Authorization: decides which client may call which RPC, using the original server's model and policy files.
+"""Authorization: decides which client may call which RPC, from stored grants and from a Casbin policy file.
 
-- `rpcs.py` lists the RPCs with their actions and resources.
-- `files.py` reads the model and the policy, `matcher.py` compiles the model's expression, and `policy.py`
-  decides requests. `idle_rules.py` finds rules that can never apply.
+- `roles.py` lists the roles that each RPC needs, and `client_grants.py` finds the grant that covers a call.
+- `rpcs.py` lists the actions that each RPC needs in a policy file. `files.py` reads that file and its model,
+  `matcher.py` compiles the model's expression, and `policy.py` evaluates the rules. `idle_rules.py` finds
+  rules that can never apply.
+- `decisions.py` combines both into one decision, and `questions.py` explains it to operators.
 - `token_clients.py` identifies clients without certificates.
 - `authorizer.py` checks each call before its handler runs, and `audit.py` logs the decisions.
 - `recording.py` checks the subjects that a stream records besides those in a request.
+- `listings.py` limits the calls that name no stream to the streams of the client.
 - `access.py` is the service that starts and reloads all of this.
 
-docs/reference/security.md explains why the files are not evaluated by Casbin itself.
+docs/reference/policy-files.md explains why the files are not evaluated by Casbin itself.
 """
 
 from liftbridge.broker.authz.audit import AuditLog

@@ -4,7 +4,8 @@ It reads their files at startup, when they change, and on SIGHUP. Open connectio
 their handshake, and new ones get the new certificate. The certificates, the policy and the tokens are each
 replaced atomically. If a file is missing, incomplete or expired, or does not match its key, the old version
 stays in force and the log names the file. An expired certificate is accepted only as a replacement for one
-that has also expired. The same holds for one that the other servers would refuse.
+that has also expired. The same holds for one that the other servers would refuse. The embedded NATS
+server reloads after this one, and not while this one refuses its new certificate, which may be the same file.
 
 Tests: tests/system/server/test_server_tls.py, tests/system/server/test_server_authz.py.
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 
 import trio
@@ -23,6 +24,7 @@ from liftbridge.broker.config import ConfigError, ServerConfig
 from liftbridge.broker.config.certificates import CertificateMonitor
 from liftbridge.broker.config.tls import peer_ssl_context, server_ssl_context
 from liftbridge.broker.services import BaseServerService, ServerProblem
+from liftbridge.core.metadata.access import AccessTable, StoredToken
 from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.protocol.token_file import NEVER, TokenFileError
 from liftbridge.util.containment import retrying
@@ -51,11 +53,15 @@ class AccessControlService(BaseServerService):
         server_tls, peer_tls: the current TLS contexts, for incoming connections and for connections to
             other servers. None without TLS.
         authorizer: None if authorization is disabled.
+        tokens: None if this server accepts no tokens.
+        knows_stored: whether `use_stored` has been called. Until then, a revoked token may look valid.
     """
 
     server_tls: ssl.SSLContext | None = None
     peer_tls: ssl.SSLContext | None = None
     authorizer: RpcAuthorizer | None = None
+    tokens: TokenAuthenticator | None = None
+    knows_stored = False
 
     def __init__(self, config: ServerConfig, reloaded: Callable[[], None]) -> None:
         self._config = config
@@ -66,17 +72,34 @@ class AccessControlService(BaseServerService):
         self._access_files = FileChangeWatcher(_access_files(config))
         self._due: set[FileChangeWatcher] = set()
         self._asked = trio.Event()
+        self._reload_nats: Callable[[], None] | None = None
 
     async def read(self) -> None:
         """Read all files. Raises ConfigError."""
         self.server_tls = self._server_context()
-        self.authorizer = _authorizer(self._config)
+        self.tokens, self.authorizer = _authorization(self._config)
         self.peer_tls = peer_ssl_context(self._config.tls, self._config.clustering)
         await trio.to_thread.run_sync(self.certificates.read)
+
+    def use_stored(self, stored: AccessTable, changed: Sequence[StoredToken] | None = None) -> None:
+        """Put the cluster's tokens and grants into force, and end the calls that are no longer allowed.
+
+        `changed` are the only tokens that differ from the last call, if that is known.
+        """
+        self.knows_stored = True
+        if self.tokens is not None:
+            self.tokens.use_stored(stored, changed)
+        if self.authorizer is not None:
+            self.authorizer.use_grants(stored.by_client)
 
     def _server_context(self) -> ssl.SSLContext | None:
         config = self._config
         return server_ssl_context(config.tls, accept_no_certificate=config.transition.accept_no_certificate)
+
+    async def share_reloads(self, files: Collection[Path], reload_nats: Callable[[], None]) -> None:
+        """Include the embedded NATS server and its TLS files in the reloads. Call this before `run`."""
+        await trio.to_thread.run_sync(self._certificate_files.add, files)
+        self._reload_nats = reload_nats
 
     def reload(self) -> None:
         """Request a reload of all files. This also works before `run` and during another reload."""
@@ -109,10 +132,12 @@ class AccessControlService(BaseServerService):
                 self._due = set()
                 for files in due:
                     await trio.to_thread.run_sync(files.record_states)
-                if not self._config.tls.enabled and self.authorizer is None:
+                if not (self._config.tls.enabled or self.authorizer or self._reload_nats):
                     logger.info("SIGHUP: there is nothing to reload")
                 if self._config.tls.enabled and self._certificate_files in due:
                     await self._reload_certificates(use_server_tls, use_peer_tls, find_fault)
+                if self._reload_nats and self._certificate_files in due and not self.certificates.refusal:
+                    self._reload_nats()
                 if self.authorizer is not None and self._access_files in due:
                     await self.authorizer.reload()
                 if not self._asked.is_set():
@@ -160,21 +185,20 @@ class AccessControlService(BaseServerService):
             expiry.add(lockout)
 
 
-def _authorizer(config: ServerConfig) -> RpcAuthorizer | None:
+def _authorization(config: ServerConfig) -> tuple[TokenAuthenticator | None, RpcAuthorizer | None]:
     tls = config.tls
     if not tls.client_authz_enabled:
-        return None
-    assert tls.client_authz_model is not None, "the configuration is checked"
-    assert tls.client_authz_policy is not None, "the configuration is checked"
+        return None, None
     allowed = logging.INFO if tls.client_authz_audit_allowed == "info" else logging.DEBUG
     file = tls.client_authz_tokens
     try:
-        return RpcAuthorizer(
+        tokens = None if file is None else TokenAuthenticator(file)
+        return tokens, RpcAuthorizer(
             tls.client_authz_model,
             tls.client_authz_policy,
             audit=AuditLog(allowed, tls.client_authz_audit_max_rate),
             namespace=config.clustering.namespace,
-            tokens=None if file is None else TokenAuthenticator(file),
+            tokens=tokens,
             has_certificates=tls.enabled and tls.client_auth_enabled,
         )
     except (AuthzFileError, TokenFileError) as error:

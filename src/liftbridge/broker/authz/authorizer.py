@@ -4,16 +4,14 @@ A client's identity is the common name in its verified certificate, as in the or
 its token (`token_clients.py`). Authorization comes first, so a denied call has no effect and reveals nothing
 about existing streams.
 
-A new policy applies immediately: to new calls, to the next message of an open `PublishAsync` call, and to
-running subscriptions, which end with PERMISSION_DENIED if they are no longer allowed. The same holds for
-tokens that expire or are revoked.
+A change of the grants or of the policy file applies immediately: to new calls, to the next message of an open
+`PublishAsync` call, and to running subscriptions and workers, which end with PERMISSION_DENIED if they are no
+longer allowed. The same holds for tokens that expire or are revoked. `decisions.py` says what is allowed.
 
 A policy that is invalid, or has a line that can never apply, is refused at startup and on a reload. A reload
 is also refused if it would remove all rules, because the file is then probably being written.
 
-Invariants:
-- An unidentified client may only make health checks.
-- No client may publish to the servers' internal streams and subjects, whatever the policy says.
+Invariant: an unidentified client may only make health checks.
 
 Tests: tests/broker/authz/test_authz_rpcs.py, tests/system/server/test_server_authz.py.
 """
@@ -21,27 +19,21 @@ Tests: tests/broker/authz/test_authz_rpcs.py, tests/system/server/test_server_au
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 from weakref import WeakValueDictionary
 
 import trio
 from google.protobuf.message import Message
 
 from liftbridge.broker.authz.audit import AuditLog
+from liftbridge.broker.authz.decisions import AccessRules, Demand, Denial
 from liftbridge.broker.authz.files import AuthzFileError
 from liftbridge.broker.authz.policy import AuthorizationPolicy, load_policy
-from liftbridge.broker.authz.rpcs import (
-    PUBLISH,
-    PUBLISH_TO_SUBJECT,
-    RECORD_SUBJECT,
-    RPCS,
-    RequiredPermission,
-)
+from liftbridge.broker.authz.rpcs import PUBLISH, RPCS
 from liftbridge.broker.authz.token_clients import WRONG, TokenAuthenticator, authorization_of
-from liftbridge.core.metadata.validation import RESERVED_NAMES, belongs_to_servers, shown
 from liftbridge.native._wire import PermittedRoutes
 from liftbridge.net.rpc import (
     AdmissionPendingException,
@@ -52,7 +44,8 @@ from liftbridge.net.rpc import (
     rpc_error,
 )
 from liftbridge.protocol.credentials import HEADER
-from liftbridge.protocol.names import API_SERVICE, SUBSCRIBE_METHODS
+from liftbridge.protocol.grants import ADMIN, Grant
+from liftbridge.protocol.names import CLUSTER_SERVICE, SUBSCRIBE_METHODS
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.token_file import NEVER, TokenFileError
 
@@ -60,7 +53,7 @@ logger = logging.getLogger("liftbridge.authz")
 
 End = Callable[[Status], None]
 _MAX_LISTED_LINES = 5
-(_MAY_PUBLISH,) = RPCS[API_SERVICE + "Publish"].checks
+_CHECK_ACCESS = CLUSTER_SERVICE + "CheckAccess"
 HEALTH = "/grpc.health.v1.Health/"
 # How often token expiry is checked, and thus how long a call may outlive its token.
 EXPIRY_POLL_INTERVAL = 1.0
@@ -77,6 +70,7 @@ class RpcAuthorizer:
     """The guard that allows or denies gRPC calls. Raises AuthzFileError if the model or policy is invalid.
 
     Args:
+        model, policy: the Casbin files. Without a policy, only grants allow calls.
         namespace: the cluster's namespace, whose subjects are reserved for the servers.
         tokens: the authenticator for tokens, or None if only certificates identify clients.
         has_certificates: whether clients can identify themselves with certificates.
@@ -84,8 +78,8 @@ class RpcAuthorizer:
 
     def __init__(
         self,
-        model: Path,
-        policy: Path,
+        model: Path | None,
+        policy: Path | None,
         *,
         audit: AuditLog,
         namespace: str = "",
@@ -94,21 +88,28 @@ class RpcAuthorizer:
     ) -> None:
         self._files = (model, policy)
         self.audit = audit
-        self._namespace = namespace
         self._tokens = tokens
         self._has_certificates = has_certificates
-        self.changed: Callable[[], None] = lambda: None
-        """Called after a change of the policy."""
+        self.on_change: list[Callable[[], None]] = []
+        """The functions to call after a change of the rules or tokens."""
         self._running: set[_AuthorizedCall] = set()
         self._permitted_routes = WeakValueDictionary[tuple[str, str | None], PermittedRoutes]()
         self.refused: dict[str, str] = {}
         """Why the last reload of a file was refused, under the key `policy` or `tokens`."""
-        self._policy = _load_usable(model, policy)
+        self.rules = AccessRules(None if policy is None else _load_usable(model, policy), namespace)
+        self.use_grants({})
+
+    def use_grants(self, grants: Mapping[str, Collection[Grant]]) -> None:
+        """Replace the stored grants of all clients, and end the calls that are no longer allowed."""
+        self._grants = grants
+        self._apply()
 
     async def reload(self) -> None:
         """Reload the policy and tokens. An unusable file is logged, and the old version stays in force."""
         await self._reload_tokens()
         model, policy = self._files
+        if policy is None:
+            return
         try:
             loaded = await trio.to_thread.run_sync(_load_usable, model, policy)
             self._check_new(loaded)
@@ -116,7 +117,7 @@ class RpcAuthorizer:
             self._refuse("policy", error)
             return
         self.refused.pop("policy", None)
-        self._policy = loaded
+        self.rules.policy = loaded
         ended = self._apply()
         logger.info(
             "the policy %s is in force: %d rules; %d subscriptions ended", policy, loaded.rules, ended
@@ -124,7 +125,7 @@ class RpcAuthorizer:
 
     def _check_new(self, loaded: AuthorizationPolicy) -> None:
         """Raise AuthzFileError for an empty policy, which is accepted at startup but not on a reload."""
-        if not loaded.rules and self._policy.rules:
+        if not loaded.rules and self.rules.policy is not None and self.rules.policy.rules:
             raise AuthzFileError(
                 f"{self._files[1]} has no rules; if that is intended, restart the server to apply it"
             )
@@ -155,7 +156,11 @@ class RpcAuthorizer:
 
     def _apply(self) -> int:
         """Recheck open calls after a change, and return the number of subscriptions that were ended."""
-        self.changed()
+        marked = () if self._tokens is None else self._tokens.administrators()
+        admins = {name: (Grant(name, ADMIN),) for name in marked}
+        self.rules.use_grants({**self._grants, **admins})
+        for notify in self.on_change:
+            notify()
         ended = 0
         for running in list(self._running):
             status = self._objection(running)
@@ -170,13 +175,12 @@ class RpcAuthorizer:
         client = running.client
         peer = running.context.peer
         if self.client_of(running.context) != client:
-            check, resource = running.needs[0]
+            check, resource = running.demand.permissions[0]
             self.audit.denied(client, check.action, resource, peer, WRONG)
             return ErrorStatus(Reason.UNAUTHENTICATED, WRONG)
-        for check, resource in running.needs:
-            if not self._allows(client, check, resource):
-                self.audit.denied(client, check.action, resource, peer)
-                return _refused(check.action, resource)
+        if denial := self.rules.denial(client, running.demand):
+            self.audit.denied(client, denial.action, denial.resource, peer)
+            return ErrorStatus(Reason.PERMISSION_DENIED, str(denial))
         return None
 
     def _identify(self, context: CallContext, action: str, resource: str) -> str:
@@ -220,24 +224,24 @@ class RpcAuthorizer:
         rpc = RPCS.get(context.method)
         peer = context.peer
         if rpc is None:
-            self._deny(self._identify(context, method, ""), method, "", peer)
+            self._deny(self._identify(context, method, ""), Denial(method, ""), peer)
         if rpc.first_message and message is None:
             return None
         if rpc.per_message:
             (check,) = rpc.checks
             resource = "*" if message is None else check.resource_of(message)
             if not self._identify(context, check.action, resource):
-                self._deny("", check.action, resource, peer)
+                self._deny("", Denial(check.action, resource), peer)
             return None
-        needs = rpc.needs(message)
-        client = self._identify(context, needs[0][0].action, needs[0][1])
-        for check, resource in needs:
-            if not client or not self._allows(client, check, resource):
-                self._deny(client, check.action, resource, peer)
-            self.audit.allowed(client, check.action, resource, peer)
+        demand = Demand.of_call(context.method, message)
+        check, resource = demand.permissions[0]
+        client = self._identify(context, check.action, resource)
+        if client and context.method == _CHECK_ACCESS and getattr(message, "client", "") == client:
+            return None  # a client may ask about itself
+        self.require(client, demand, peer)
         if method not in SUBSCRIBE_METHODS and not rpc.first_message:
             return None
-        running = _AuthorizedCall(client, needs, context, end)
+        running = _AuthorizedCall(client, demand, context, end)
         self._running.add(running)
         return lambda: self._running.discard(running)
 
@@ -252,48 +256,33 @@ class RpcAuthorizer:
                 wait = undecided.wait
             await wait()
 
-    async def check(self, context: CallContext, action: str, resource: str) -> None:
-        """Authorize a request that is not a gRPC call. Raises RpcFailedError, as `admit` does."""
+    async def check_monitoring(self, context: CallContext) -> None:
+        """Authorize an HTTP request for metrics like a call of `Status`. Raises RpcFailedError."""
+        demand = Demand.of_call(CLUSTER_SERVICE + "Status", None)
         while True:
             try:
-                client = self._identify(context, action, resource)
+                client = self._identify(context, demand.action, "*")
                 break
             except AdmissionPendingException as undecided:
                 wait = undecided.wait
             await wait()
-        if not client or not self._policy.allows(client, resource, action):
-            self._deny(client, action, resource, context.peer)
-        self.audit.allowed(client, action, resource, context.peer)
+        self.require(client, demand, context.peer)
 
-    def check_recording(self, context: CallContext, subject: str, *, is_numbered: bool) -> None:
-        """Raise RpcFailedError unless the client of an admitted call may record a subject.
+    def require(self, client: str, demand: Demand, peer: str, other_way: str = "") -> None:
+        """Log the decision about a request, and raise RpcFailedError if it is denied.
 
-        A partition's subject `orders.1` is numbered. A rule for `orders.*` covers it, because that rule lets
-        the client record the same messages with a wildcard.
+        `other_way` tells a denied client what it can do without another grant.
         """
-        client = self.client_of(context)
-        policy = self._policy
-        is_allowed = policy.allows(client, subject, RECORD_SUBJECT) or (
-            is_numbered
-            and policy.allows(client, subject.rpartition(".")[0] + ".*", RECORD_SUBJECT)
-            and not policy.denies(client, subject, RECORD_SUBJECT)
-        )
-        if not (client and is_allowed):
-            self._deny(client, RECORD_SUBJECT, subject, context.peer)
-        self.audit.allowed(client, RECORD_SUBJECT, subject, context.peer)
+        if denial := self.rules.denial(client, demand):
+            if other_way:
+                denial = denial._replace(advice=f"{denial.advice}, or {other_way}")
+            self._deny(client, denial, peer)
+        for check, resource in demand.permissions:
+            self.audit.allowed(client, check.action, resource, peer)
 
-    def _allows(self, client: str, check: RequiredPermission, resource: str) -> bool:
-        if check.action == PUBLISH and resource in RESERVED_NAMES:
-            return False
-        if check.action == PUBLISH_TO_SUBJECT and belongs_to_servers(resource, self._namespace):
-            return False
-        if check.implied_by and self._policy.allows(client, resource, check.implied_by):
-            return True
-        return self._policy.allows(client, resource, check.action)
-
-    def _deny(self, client: str, action: str, resource: str, peer: str) -> NoReturn:
-        self.audit.denied(client, action, resource, peer)
-        raise RpcFailedError(_refused(action, resource))
+    def _deny(self, client: str, denial: Denial, peer: str) -> NoReturn:
+        self.audit.denied(client, denial.action, denial.resource, peer)
+        raise rpc_error(Reason.PERMISSION_DENIED, str(denial))
 
     def permit(self, context: CallContext) -> Callable[[bytes], tuple[Reason, str] | None]:
         """Return the permission check that a `PublishCall` runs once per stream, rather than per message."""
@@ -305,11 +294,11 @@ class RpcAuthorizer:
             if not client:  # it had a name when the call was admitted
                 self.audit.denied(client, PUBLISH, resource, peer, WRONG)
                 return Reason.UNAUTHENTICATED, WRONG
-            if self._allows(client, _MAY_PUBLISH, resource):
-                self.audit.allowed(client, PUBLISH, resource, peer)
-                return None
-            self.audit.denied(client, PUBLISH, resource, peer)
-            return Reason.PERMISSION_DENIED, _refused(PUBLISH, resource).status_message
+            if denial := self.rules.denial(client, Demand.of_publish(resource)):
+                self.audit.denied(client, PUBLISH, resource, peer)
+                return Reason.PERMISSION_DENIED, str(denial)
+            self.audit.allowed(client, PUBLISH, resource, peer)
+            return None
 
         return ask
 
@@ -326,7 +315,7 @@ class RpcAuthorizer:
     def reusable_until(self) -> float:
         """Return the Unix time until which the results of `permit` may be reused for the same caller.
 
-        They become invalid earlier if the policy changes, which the `changed` callback signals.
+        They become invalid earlier if the rules change, which `on_change` signals.
         """
         if self.audit.logs_allowed:
             return 0  # each call needs its own audit log line
@@ -347,15 +336,15 @@ class RpcAuthorizer:
 
 @dataclass(eq=False, slots=True)
 class _AuthorizedCall:
-    """A running subscription or `Work` call, which a new policy may end."""
+    """A running subscription or `Work` call, which a change of the rules may end."""
 
     client: str
-    needs: Sequence[tuple[RequiredPermission, str]]
+    demand: Demand
     context: CallContext
     end: End
 
 
-def _load_usable(model: Path, policy: Path) -> AuthorizationPolicy:
+def _load_usable(model: Path | None, policy: Path) -> AuthorizationPolicy:
     """Load a policy. Raises AuthzFileError, also if a line can never apply."""
     loaded = load_policy(model, policy)
     if loaded.idle:
@@ -364,9 +353,3 @@ def _load_usable(model: Path, policy: Path) -> AuthorizationPolicy:
         listed += f" (and {more} more lines)" if more > 0 else ""
         raise AuthzFileError(f"{listed}; correct or remove {'them' if loaded.idle[1:] else 'it'}")
     return loaded
-
-
-def _refused(action: str, resource: str) -> Any:
-    # Clients recognize this error by the prefix "The client is not authorized to call". Do not change it.
-    text = f"The client is not authorized to call {action} on resource {shown(resource)}"
-    return ErrorStatus(Reason.PERMISSION_DENIED, text)

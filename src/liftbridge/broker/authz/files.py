@@ -53,6 +53,18 @@ class CasbinModel:
     matcher_line: int
 
 
+DEFAULT_MODEL = CasbinModel(
+    Path("(the default)"),
+    request=("sub", "obj", "act"),
+    rule=("sub", "obj", "act"),
+    roles=(),
+    effect=PolicyEffect.ALLOW_OVERRIDES,
+    matcher="r.sub == p.sub && r.obj == p.obj && r.act == p.act",
+    matcher_line=1,
+)
+"""The model of a policy file that has none: a rule allows exactly its client, resource and action."""
+
+
 @dataclass(frozen=True)
 class PolicyRules:
     """The rules of a policy file in order, and its (member, role) pairs, with their line numbers."""

@@ -3,6 +3,8 @@
 Invariants:
 - A `AuthorizationPolicy` never changes. A reload creates a new one, without cached decisions.
 - If no rule matches, the request is denied, unless the model's effect is to allow whatever no rule denies.
+- Only a rule that names the action lets a client change or export tokens and grants. A wildcard that was
+  written before those actions existed would otherwise let its client give itself every right.
 - Names that look the same compare equal, because both sides are normalized to NFC.
 - A decision never fails, because all parts of the files are checked when they are read.
 - The cost of a request is bounded. Rules are found by their literal fields, names that are longer than any
@@ -18,6 +20,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from liftbridge.broker.authz.files import (
+    DEFAULT_MODEL,
     AuthzFileError,
     CasbinModel,
     PolicyEffect,
@@ -27,6 +30,7 @@ from liftbridge.broker.authz.files import (
 )
 from liftbridge.broker.authz.idle_rules import idle_lines
 from liftbridge.broker.authz.matcher import CompiledPolicyMatcher, MatcherError, compile_matcher
+from liftbridge.broker.authz.rpcs import CHANGE_ACCESS, EXPORT_ACCESS
 
 # The maximum length of a resource name, which exceeds that of any valid stream name or subject. A longer name
 # matches no rule, and is never run through a pattern.
@@ -101,7 +105,9 @@ class AuthorizationPolicy:
         self._literal_request = tuple(pair[0] for pair in self.matcher.literal)
         literal_rule = tuple(pair[1] for pair in self.matcher.literal)
         self._index: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
-        for _, rule in _by_priority(model, rules, name):
+        self._lines: dict[tuple[str, ...], int] = {}
+        for line, rule in _by_priority(model, rules, name):
+            self._lines.setdefault(rule, line)
             self._index.setdefault(tuple(rule[index] for index in literal_rule), []).append(rule)
         self._decide_cached = lru_cache(maxsize=_CACHED_DECISIONS)(self._decide)
 
@@ -111,13 +117,17 @@ class AuthorizationPolicy:
             return False
         return self._decide_cached((client, resource, action))
 
-    def denies(self, client: str, resource: str, action: str) -> bool:
-        """Return whether a rule with the effect `deny` matches, whatever the other rules say."""
-        if self._eft < 0:
-            return False
-        request = tuple(unicodedata.normalize("NFC", field) for field in (client, resource, action))
-        rules = self._index.get(tuple(request[index] for index in self._literal_request), ())
-        return any(rule[self._eft] == "deny" and self.matcher.matches(request, rule) for rule in rules)
+    def line_of(self, client: str, resource: str, action: str, effect: str) -> int:
+        """Return the line of the first matching rule with an effect, whatever the other rules say, or 0."""
+        if effect == "deny" and self._eft < 0:
+            return 0
+        # Unlike a rule that allows, one that denies must not miss a name because it is too long.
+        asked = (client[:MAX_RESOURCE], resource[:MAX_RESOURCE], action)
+        request = tuple(unicodedata.normalize("NFC", field) for field in asked)
+        for rule in self._index.get(tuple(request[index] for index in self._literal_request), ()):
+            if (self._eft < 0 or rule[self._eft] == effect) and self.matcher.matches(request, rule):
+                return self._lines[rule]
+        return 0
 
     def _decide(self, asked: tuple[str, str, str]) -> bool:
         request = tuple(unicodedata.normalize("NFC", field) for field in asked)
@@ -125,10 +135,14 @@ class AuthorizationPolicy:
         matches = self.matcher.matches
         eft = self._eft
         effect = self._effect
+        action = request[2]
+        must_be_named = action in (CHANGE_ACCESS, EXPORT_ACCESS)
         for rule in self._index.get(tuple(request[index] for index in self._literal_request), ()):
             if not matches(request, rule):
                 continue
             denies = eft >= 0 and rule[eft] == "deny"
+            if must_be_named and not denies and action not in rule:
+                continue
             if effect is PolicyEffect.FIRST:
                 return not denies
             if denies:
@@ -138,7 +152,7 @@ class AuthorizationPolicy:
                 allowed = True
                 if effect is PolicyEffect.ALLOW_OVERRIDES:
                     return True
-        return allowed or effect is PolicyEffect.DENY_OVERRIDES
+        return allowed or (effect is PolicyEffect.DENY_OVERRIDES and not must_be_named)
 
     def _check_patterns(self, rules: PolicyRules, name: str) -> None:
         """Try every pattern once, so that an invalid one does not fail on a request."""
@@ -163,7 +177,7 @@ def _by_priority(model: CasbinModel, rules: PolicyRules, name: str) -> Sequence[
     return sorted(rules.rules, key=lambda numbered: int(numbered[1][index]))
 
 
-def load_policy(model: Path, policy: Path) -> AuthorizationPolicy:
+def load_policy(model: Path | None, policy: Path) -> AuthorizationPolicy:
     """Read and compile both files. Blocks. Raises AuthzFileError if either is unreadable or invalid."""
-    read = read_model(model)
+    read = DEFAULT_MODEL if model is None else read_model(model)
     return AuthorizationPolicy(read, read_rules(policy, read), str(policy))

@@ -1,8 +1,8 @@
-"""The table of all RPCs for clients and operators, with the permissions that each one needs.
+"""The table of all RPCs for clients and operators, with the actions that each one needs in a policy file.
 
-The handler of an RPC is the method of the same name in one of the servicers in `broker/api`. Tests compare
-the table with the `.proto` files, the Python client and docs/operations/security.md. CONTRIBUTING.md lists
-the steps for adding an RPC.
+The handler of an RPC is the method of the same name in one of the servicers in `broker/api`. `roles.py` has
+the roles of each. Tests compare the table with the `.proto` files, the Python client and
+docs/reference/policy-files.md. CONTRIBUTING.md lists the steps for adding an RPC.
 
 The actions have the same names as in the original server, so its policies keep their meaning. The RPCs for
 operators are new: their actions are generally named after the methods, and their resource is `*` or the
@@ -106,6 +106,8 @@ class RpcAuthorizationRule:
 PUBLISH = "Publish"
 PUBLISH_TO_SUBJECT = "PublishToSubject"
 CREATE_STREAM = "CreateStream"
+CHANGE_ACCESS = "ChangeAccess"
+EXPORT_ACCESS = "ExportAccess"
 RECORD_SUBJECT = "RecordSubject"
 """The action needed for each NATS subject that a stream records, since the client can then read its messages.
 The original server has no such action. `recording.py` checks the subjects that a request only implies."""
@@ -203,6 +205,9 @@ CLUSTER_RPCS = {
         "ElectLeaders",
         "ReassignPartitions",
         "AddPartitions",
+        "CheckAccess",
+        "ListAccess",
+        EXPORT_ACCESS,
         "DescribeStreams",
         "DescribeGroups",
         "ResetGroup",
@@ -215,10 +220,14 @@ CLUSTER_RPCS = {
     method: RpcAuthorizationRule((RequiredPermission(method, field="stream"),))
     for method in ("PurgeStream", "DescribeReaders", "DeleteMessages", "PromoteMirror")
 }
+for _method in ("ChangeGrants", "CreateToken", "RevokeTokens", "RestoreAccess"):
+    CLUSTER_RPCS[_method] = RpcAuthorizationRule((RequiredPermission(CHANGE_ACCESS, resource="*"),))
 # These do a part of what an existing action allows, so the policies of operators cover them.
 CLUSTER_RPCS["DeleteGroupStream"] = CLUSTER_RPCS["DeleteGroup"]
 CLUSTER_RPCS["SkipMessage"] = CLUSTER_RPCS["ResetGroup"]
 CLUSTER_RPCS["PlanStreamEdit"] = RpcAuthorizationRule((RequiredPermission("EditStream", field="stream"),))
+CLUSTER_RPCS["EditQueue"] = CLUSTER_RPCS["PlanStreamEdit"]
+CLUSTER_RPCS["FetchDefinitions"] = CLUSTER_RPCS["DescribeStreams"]
 CLUSTER_RPCS["FetchInventory"] = RpcAuthorizationRule((RequiredPermission("Subscribe", field="stream"),))
 CLUSTER_RPCS["ExplainMessage"] = RpcAuthorizationRule(
     (

@@ -1,5 +1,7 @@
 """Identifies clients by the token or password in the `authorization` metadata of their calls.
 
+Tokens come from the token file and from the cluster's metadata, which can also end those of the file.
+
 A known token costs one dictionary lookup per call, and a new one costs one SHA-256. A new password costs one
 scrypt computation in a worker thread; its call waits, but all other calls continue.
 
@@ -9,7 +11,8 @@ compares them only if their hashes are equal. Digests of secrets are compared in
 Invariants:
 - One password is verified at a time, and only a few may wait. Wrong credentials are cached, so a client that
   keeps retrying them costs nothing.
-- A token identifies nobody once it has expired or was removed from the file.
+- A token identifies nobody once it has expired, was revoked or was removed from the file.
+- A change of a token's expiry time does not disturb its open calls before that time.
 - Secrets never appear in log lines or errors.
 
 Tests: tests/broker/authz/test_authz_token_clients.py, tests/system/server/test_server_tokens.py.
@@ -27,6 +30,7 @@ from pathlib import Path
 
 import trio
 
+from liftbridge.core.metadata.access import AccessTable, StoredToken
 from liftbridge.net.rpc import AdmissionPendingException, CallContext, rpc_error
 from liftbridge.protocol.credentials import HEADER, MAX_CHARACTERS
 from liftbridge.protocol.reasons import Reason
@@ -45,7 +49,7 @@ WRONG = "the token is wrong, has expired or was revoked"
 
 
 class TokenAuthenticator:
-    """The authenticator for the entries of a token file. Raises TokenFileError if it is unusable."""
+    """The authenticator for a token file and the stored tokens. Raises TokenFileError for a bad file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -57,28 +61,61 @@ class TokenAuthenticator:
         self._known: dict[str, TokenEntry] = {}
         # Run scrypt for unknown names too, so that timing does not reveal which names have a password.
         self._decoy = TokenEntry("", NEVER, salt=secrets.token_bytes(16), key=secrets.token_bytes(32))
-        self._use(read(path))
+        self._entries: dict[tuple[str, bytes], TokenEntry] = {}
+        self.file_entries = read(path)
+        self.use_stored(AccessTable())
 
-    def _use(self, entries: Sequence[TokenEntry]) -> None:
-        self._entries = frozenset(entries)
+    def use_stored(self, stored: AccessTable, changed: Sequence[StoredToken] | None = None) -> None:
+        """Put the cluster's tokens into force, beside those of the file. Call it whenever they change.
+
+        `changed` are the only tokens that differ from the last call. If all are new, the others are not read.
+        """
+        self._stored = stored
+        changes_old = any(each.of_file or _secret_of(each.entry) in self._entries for each in changed or ())
+        # Only a new index drops the expired tokens that the cluster has forgotten.
+        is_bloated = len(self._entries) > 2 * (len(stored.tokens) + len(self.file_entries))
+        if changed is not None and not changes_old and not is_bloated:
+            self._add([each.entry for each in changed])
+            return
+        self._entries = {}
         self._tokens: dict[bytes, list[TokenEntry]] = {}
         self._passwords: dict[str, list[TokenEntry]] = {}
+        self.next_expiry = NEVER
+        """When the next entry expires, in seconds since the epoch."""
+        in_file = list(stored.limited(self.file_entries))
+        self._marked = [entry for entry in in_file if entry.is_admin]
+        self._add([*in_file, *(token.entry for token in stored.tokens.values() if not token.of_file)])
+        self._known = {
+            text: current
+            for text, entry in self._known.items()
+            if (current := self._entries.get(_secret_of(entry))) is not None
+        }
+
+    def _add(self, entries: Sequence[TokenEntry]) -> None:
+        now = time.time()
         for entry in entries:
+            # Of several lines with the same secret, the one that lasts longest counts.
+            if entry.expires >= self._entries.get(_secret_of(entry), entry).expires:
+                self._entries[_secret_of(entry)] = entry
             if entry.digest:
                 self._tokens.setdefault(entry.digest[:_INDEX_BYTES], []).append(entry)
             else:
                 self._passwords.setdefault(entry.name, []).append(entry)
-        self._known = {text: entry for text, entry in self._known.items() if entry in self._entries}
+            if entry.expires > now:
+                self.next_expiry = min(self.next_expiry, entry.expires)
         self._wrong: dict[str, None] = {}
-        self.next_expiry = self._find_next_expiry()
-        """When the next entry expires, in seconds since the epoch."""
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self.file_entries)
 
     async def reload(self) -> None:
         """Reload the file. If that raises TokenFileError, the old entries stay in force."""
-        self._use(await trio.to_thread.run_sync(read, self._path))
+        self.file_entries = await trio.to_thread.run_sync(read, self._path)
+        self.use_stored(self._stored)
+
+    def administrators(self) -> set[str]:
+        """Return the clients that a valid entry of the file makes administrators."""
+        return {entry.name for entry in self._marked if entry.expires > time.time()}
 
     def pass_expiry(self) -> bool:
         """Return whether an entry has expired since the previous call."""
@@ -89,12 +126,12 @@ class TokenAuthenticator:
 
     def _find_next_expiry(self) -> float:
         now = time.time()
-        return min((entry.expires for entry in self._entries if entry.expires > now), default=NEVER)
+        return min((entry.expires for entry in self._entries.values() if entry.expires > now), default=NEVER)
 
     def next_lockout(self) -> float:
         """Return when the next client loses its last entry. An entry that has a successor does not count."""
         last: dict[str, float] = {}
-        for entry in self._entries:
+        for entry in self._entries.values():
             last[entry.name] = max(entry.expires, last.get(entry.name, 0))
         now = time.time()
         return min((expires for expires in last.values() if expires > now), default=NEVER)
@@ -159,8 +196,9 @@ class TokenAuthenticator:
                 # Cancellation waits for the thread to finish. Otherwise a client could start any number of
                 # scrypt computations by disconnecting repeatedly.
                 same = await trio.to_thread.run_sync(entry.has_password, password, limiter=self._limiter)
-                if same and entry in self._entries:  # it may have been revoked meanwhile
-                    self._known[text] = entry
+                current = self._entries.get(_secret_of(entry))  # it may have been revoked meanwhile
+                if same and current is not None and current.expires > time.time():
+                    self._known[text] = current
                     return
             self._reject(text)
         finally:
@@ -174,6 +212,11 @@ class TokenAuthenticator:
         if len(self._wrong) >= _REMEMBERED:
             del self._wrong[next(iter(self._wrong))]
         self._wrong[text] = None
+
+
+def _secret_of(entry: TokenEntry) -> tuple[str, bytes]:
+    """Return what stays the same when the expiry time of an entry changes."""
+    return entry.name, entry.digest or entry.key
 
 
 def _canonical(text: str) -> str:

@@ -228,7 +228,8 @@ class ClusterMember:
         Waits for a cluster without a time limit. Raises BootstrapError, ConfigError, ControllerStartError.
         """
         await self._former_members.refuse_if_dismissed()
-        await self._duplicates.claim()
+        await self._startup.prepare_without_nats()
+        await self._duplicates.claim(self._address_book.registered(self._data.server_id))
         self._controller = await self._startup.open_metadata()
         if self._config.admits_no_servers and self._has_other_members():
             raise ConfigError(f"this server belongs to a cluster of several, but {ADD_SECRET}")
@@ -355,6 +356,7 @@ class ClusterMember:
         """Once this server is active, forget the revisions of removed servers, and the reported loss."""
         await self.heartbeats.wait_active()
         brokers = self.controller.state.brokers.values()
+        self._address_book.stored = {}
         self._revisions.keep([broker.id for broker in brokers if broker.state is not BrokerState.REMOVED])
         if self.refill:
             await finish_loss_report(self._data, self.controller.state, self.refill)

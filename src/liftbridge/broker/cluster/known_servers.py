@@ -22,19 +22,25 @@ from liftbridge.protocol.credentials import is_loopback
 
 
 class ServerAddressBook:
-    """The `AddressBook` of the connections to other servers. `state` is None until the metadata is loaded."""
+    """The `AddressBook` of the connections to other servers. `state` is None until the metadata is loaded.
+
+    The journal is applied only when a controller confirms it. A server that starts without NATS, and so
+    without announcements, therefore begins with the records in `stored`, which it has read from the journal.
+    """
 
     def __init__(
         self, data: DataDirectory, discovery: ServerDiscovery, *, is_loopback_only: bool = False
     ) -> None:
         self._is_loopback_only = is_loopback_only
         self.state: ClusterState | None = None
+        self.stored: Mapping[str, RegisteredBroker] = {}
         self._data = data
         self._discovery = discovery
 
     @property
     def _brokers(self) -> Mapping[str, RegisteredBroker]:
-        return {} if self.state is None else self.state.brokers
+        applied = {} if self.state is None else self.state.brokers
+        return {**self.stored, **applied} if self.stored else applied
 
     def by_node(self, node: NodeId) -> tuple[str, Sequence[Address]] | None:
         for broker in self._brokers.values():
@@ -53,10 +59,15 @@ class ServerAddressBook:
             addresses += announced.addresses
         record = self._brokers.get(server_id)
         if record is not None:
-            addresses += [_address(text) for text in record.addresses]
+            addresses += self.registered(server_id)
         elif self._is_loopback_only and self._brokers:
             addresses = [address for address in addresses if is_loopback(address[0])]
         return tuple(dict.fromkeys(addresses))
+
+    def registered(self, server_id: str) -> Sequence[Address]:
+        """Return the addresses in the record of a server."""
+        record = self._brokers.get(server_id)
+        return () if record is None else tuple(map(_address, record.addresses))
 
     def described(self, server_id: str) -> str:
         """Format a server's id and addresses for a log or error message."""

@@ -17,6 +17,7 @@ from __future__ import annotations
 import math
 import time
 import uuid
+from contextlib import suppress
 
 import trio
 
@@ -42,8 +43,14 @@ from liftbridge.broker.metadata.initial_journal import (
     create_initial_journal,
     finish_replacement,
 )
-from liftbridge.broker.metadata.journal import JournalDamagedError, JournalIncompleteError, MetadataJournal
+from liftbridge.broker.metadata.journal import (
+    JournalDamagedError,
+    JournalError,
+    JournalIncompleteError,
+    MetadataJournal,
+)
 from liftbridge.broker.metadata.journal_opening import ControllerStartError
+from liftbridge.broker.metadata.stored_state import read_stored_state
 from liftbridge.broker.peers import PeerLinkManager, ServerIdentity
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
@@ -93,6 +100,18 @@ class ClusterStartup:
         self.seeding: SeedElectionRunner | None = None
         self.is_new_member = False
         self.discovery_started_at = 0.0
+
+    async def prepare_without_nats(self) -> None:
+        """If NATS is down, take the servers' addresses from the journal, or else wait for NATS."""
+        if self._connection.connected:
+            return
+        with suppress(JournalError, OSError):  # opening the journal reports the damage
+            _, stored = await trio.to_thread.run_sync(read_stored_state, self._data.path)
+            self._address_book.stored = stored.brokers
+        if self._data.server_id not in self._address_book.stored:
+            self.search.reason = "NATS is down, and the data directory does not name the other servers"
+            await self._connection.wait_connected()
+            self.search.reason = ""
 
     async def open_metadata(self) -> MetadataController:
         """Load the metadata. Waits without a time limit. Raises BootstrapError, ConfigError and

@@ -7,6 +7,7 @@
 - `values.py` parses values.
 - `sources.py` reads the YAML file, the environment and the command line.
 - `secret_files.py` reads secrets from files, and `image_defaults.py` adds the defaults of a container image.
+- `base_directory.py` resolves the relative paths of the file.
 - `partition_settings.py` merges the settings of a stream with those of the server.
 - `shared_settings.py` lists the settings that all servers of a cluster should share.
 - `mirror_sources.py` reads the file that lists the clusters to mirror from.

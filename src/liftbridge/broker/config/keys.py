@@ -220,14 +220,15 @@ class TlsConfig:
     client_auth_ca: Path | None = _option(values.file_path(), None)
     """The CA of client certificates, which `tls.client.auth.enabled` requires."""
     client_authz_enabled: bool = _option(values.boolean(), False)
-    """Authorize clients. Needs a model, a policy, and `tls.client.auth.enabled` or
-    `tls.client.authz.tokens`. If one of these files is set, this key has to be set too."""
+    """Authorize clients by their grants and the policy file. Needs `tls.client.auth.enabled` or
+    `tls.client.authz.tokens`. If one of the following files is set, this key has to be set too."""
     client_authz_model: Path | None = _option(values.file_path(), None)
-    """The Casbin model file."""
+    """A Casbin model for the policy file. Without one, its rules match exactly."""
     client_authz_policy: Path | None = _option(values.file_path(), None)
-    """The Casbin policy file."""
+    """A Casbin policy file, whose rules apply besides the grants."""
     client_authz_tokens: Path | None = _option(values.file_path(), None)
-    """† The file with the tokens of clients that have no certificate."""
+    """† A file of tokens, such as that of the first administrator. Only with this key does the server accept
+    tokens, including those that the cluster stores."""
     client_authz_groups_enabled: bool = _option(values.boolean(), True)
     """† No effect: authorization always covers consumer groups, and `false` is refused."""
     client_authz_audit_allowed: str = _option(values.choice("debug", "info", any_case=True), "debug")
@@ -486,6 +487,9 @@ class ServerConfig:
     """The port that clients connect to, and to listen on unless `listen` is set. 0 picks a free port."""
     external_addresses: tuple[tuple[str, tuple[str, int]], ...] = _option(values.server_addresses(), ())
     """† The addresses of all servers for clients outside their network, as `ID=HOST:PORT`."""
+    base_dir: Path | None = _option(values.file_path(), None)
+    """† The directory to which the paths in the configuration file are relative, and in which the embedded
+    NATS server runs. `.` is the file's own directory. The default is the working directory."""
     data_dir: Path = _option(
         cast("ConfigValueParser[Path]", values.file_path()),
         Path("~/.local/share/liftbridge", DEFAULT_NAMESPACE),  # for the reference; see default_data_dir.py

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from liftbridge.broker.config import sources
+from liftbridge.broker.config.base_directory import with_base_directory
 from liftbridge.broker.config.default_data_dir import default_data_dir
 from liftbridge.broker.config.image_defaults import apply_image_defaults
 from liftbridge.broker.config.keys import (
@@ -62,6 +63,7 @@ def load(
     from_file = sources.from_file(path) if path is not None else {}
     sources.check_keys(from_file, _KEYS)
     from_environment, ignored = sources.from_environment(environ, _KEYS)
+    from_file = with_base_directory(path, from_file, from_environment)
     settings = with_secrets(from_file)
     settings.update(with_secrets(from_environment))
     settings.update(with_secrets(sources.from_flags(flags)))
@@ -222,15 +224,11 @@ def _check_authorization(tls: TlsConfig) -> None:
             "tls.client.authz.enabled: true requires client authentication; set tls.client.auth.enabled: "
             "true, or tls.client.authz.tokens"
         )
-    files = {
-        "tls.client.authz.model": tls.client_authz_model,
-        "tls.client.authz.policy": tls.client_authz_policy,
-    }
-    for key, path in files.items():
-        if path is None:
-            raise ConfigError(
-                f"tls.client.authz.enabled: true needs {key}; set that key to the path of the file"
-            )
+    if tls.client_authz_model is not None and tls.client_authz_policy is None:
+        raise ConfigError(
+            "tls.client.authz.model needs tls.client.authz.policy; set that key to the path of the file, or "
+            "remove the model to use only grants"
+        )
 
 
 def _check_http(config: ServerConfig) -> None:

@@ -77,6 +77,7 @@ def find_own_addresses(
     cluster_host: str | None,
     cluster_port: int = 0,
     outgoing: Collection[str] = (),
+    nats: Collection[Address] = (),
     certificate: Path | None = None,
     external: tuple[tuple[str, Address], ...] = (),
     is_default: bool = False,
@@ -89,12 +90,15 @@ def find_own_addresses(
         cluster_host, cluster_port: the configured address for servers. Without `cluster_host`, the host of
             `client` is used. Port 0 stands for the listening port.
         outgoing: the local addresses of the connections to NATS.
+        nats: the NATS servers. Without a connection, the routes to them tell what `outgoing` would be.
         certificate: the server's certificate file, or None without TLS.
         external: as in `AdvertisedAddresses`.
         is_default: whether `bound` is the loopback address because none is configured.
     """
     port = bound[1]
     if bound[0] in EVERYWHERE:
+        if not any(outgoing):
+            outgoing = [_source_for(each) for each in nats]
         known = dict.fromkeys((*outgoing, *machine_addresses(), *host_names()))
         hosts = [host for host in known if host and not _is_loopback(host)]
         if bound[0] == "0.0.0.0":
@@ -119,6 +123,16 @@ def find_own_addresses(
         dialled=client is None and (is_default or bound[0] in EVERYWHERE),
         external=external,
     )
+
+
+def _source_for(destination: Address) -> str:
+    """Return the local address that a connection to `destination` would have, or "". This sends nothing."""
+    with contextlib.suppress(OSError):
+        family, kind, _, _, address = socket.getaddrinfo(*destination, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, kind) as unsent:
+            unsent.connect(address)
+            return str(unsent.getsockname()[0])
+    return ""
 
 
 def machine_addresses() -> Iterator[str]:

@@ -1,11 +1,13 @@
 """The services for networking: the embedded NATS server, the connections to NATS, and the gRPC port.
 
 There are three connections to NATS, so that a slow one delays no other: `streams` receives the messages of
-partitions, `acks` sends acks, and `publishes` sends what clients publish by gRPC.
+partitions, `acks` sends acks, and `publishes` sends what clients publish by gRPC. `streams`
+also sends the copies that need not come back to it (`broker/partitions/copies/interest.py`).
 
 The port opens before this server has joined a cluster, because other servers must reach it for the join.
 Clients get a temporary error until the API service has registered its gRPC methods, also while the server
-waits for NATS, so that they try another one.
+waits for NATS, so that they try another one. A new server needs NATS to find its cluster. A member waits for
+it only briefly, because gRPC works without it.
 
 Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_server_exposed_nats.py.
 """
@@ -13,6 +15,7 @@ Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_se
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 from collections.abc import Iterable
 from contextlib import suppress
@@ -33,6 +36,7 @@ from liftbridge.broker.connections.transition import (
     transition_notices,
     transition_warnings,
 )
+from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.datadir.reserve import make_room
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.net.nats.connection import NatsConnection
@@ -46,9 +50,8 @@ from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
 
 MAX_LISTED_GAPS = 5
-# Seconds between the PINGs that detect stalled acks. Without a limit, they add about 10% to the CPU time
-# that the server spends on a fast NATS publisher.
-_ACK_MARK_INTERVAL = 0.1
+# How long a member of a cluster waits for NATS when it starts, in seconds.
+MEMBER_START_WAIT = 2.0
 
 logger = logging.getLogger("liftbridge")
 
@@ -70,6 +73,7 @@ class EmbeddedNatsService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry, host: str | None, port: int | None) -> None:
         self._data_dir = services.data.path
+        self._access = services[AccessControlService]
         nats = services.config.nats
         self.is_used = nats.embedded and nats.servers == NatsConfig().servers
         is_configured = nats.embedded_config or nats.user or nats.token or nats.credentials
@@ -89,6 +93,7 @@ class EmbeddedNatsService(BaseServerService):
             token=nats.token or "",
             log_to=logging.getLogger("liftbridge.nats.server"),
             runtime_dir=services.data.path / "nats",
+            working_dir=services.config.base_dir,
             program=nats.embedded_program,
             withheld=SECRET_VARIABLES,
         )
@@ -141,6 +146,14 @@ class EmbeddedNatsService(BaseServerService):
                 logger.info("the embedded NATS server admits only this server; nats.user lets programs in")
             if self.is_used:
                 self.urls = [url]
+            if self._server.tls_files:
+                await self._access.share_reloads(self._server.tls_files, self._server.reload)
+
+    def problems(self) -> Iterable[ServerProblem]:
+        if error := self._server.reload_error:
+            text = f"the embedded NATS server keeps its old certificates and configuration: {error}"
+            advice = "correct the file, and send this server SIGHUP"
+            yield ServerProblem(StatusCondition.CERTIFICATE_REFUSED, text, advice)
 
 
 class ConnectionService(BaseServerService):
@@ -160,6 +173,8 @@ class ConnectionService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._config = config = services.config
+        self._metadata_path = services.data.path / METADATA_DIRECTORY
+        self._waits_for_nats = True
         self._access = services[AccessControlService]
         self._nats = nats = services[EmbeddedNatsService]
         connect = partial(
@@ -169,9 +184,8 @@ class ConnectionService(BaseServerService):
             credentials=_credentials(nats.config, nats.urls),
             read_cycle=services.read_cycle,
         )
-        self.streams = connect(purpose="streams")
+        self.streams = connect(purpose="streams", echo=False)
         self.acks = connect(purpose="acks")
-        self.acks.pacer.mark_interval = _ACK_MARK_INTERVAL
         self.publishes = connect(purpose="publishes")
         self._to_nats = (self.streams, self.acks, self.publishes)
         for connection in self._to_nats:
@@ -203,13 +217,15 @@ class ConnectionService(BaseServerService):
         for connection in self._to_nats:
             self.tasks.start_soon(connection.run)
         self.tasks.start_soon(retrying, "nats", self.publishes.payload_limit.run)
-        for paced, other in ((self.acks, self.publishes), (self.publishes, self.acks)):
-            self.tasks.start_soon(retrying, "nats", partial(paced.pacer.run, other.responds))
         listeners = await listen(self._config)
         self.bound = listeners[0].socket.getsockname()[:2]
         await self.tasks.start(self.rpc.serve, listeners)
-        for connection in self._to_nats:
-            await connection.wait_connected()
+        # The embedded server has just started, and its login has to be checked.
+        may_go_on = not self._config.nats.embedded and self._metadata_path.exists()
+        with trio.move_on_after(MEMBER_START_WAIT if may_go_on else math.inf):
+            for connection in self._to_nats:
+                await connection.wait_connected()
+        self._waits_for_nats = False
         if self.publishes.connected:
             self._nats.check_login(is_required=self.publishes.wants_login)
         self.addresses = await self._find_addresses()
@@ -226,6 +242,7 @@ class ConnectionService(BaseServerService):
                 cluster_host=config.clustering.host,
                 cluster_port=config.clustering.port,
                 outgoing=[connection.local_host for connection in self._to_nats],
+                nats=[each.host_and_port for each in self.streams.dialer.servers],
                 certificate=config.tls.cert if config.tls.enabled else None,
                 external=config.external_addresses,
                 is_default=config.listen is None and config.host is None,
@@ -235,6 +252,7 @@ class ConnectionService(BaseServerService):
     async def warn_if_open(self) -> None:
         """Warn if anonymous NATS clients can bypass authorization or publish to an exposed
         embedded NATS server."""
+        await self.publishes.wait_connected()
         authorizes = self._config.tls.client_authz_enabled
         if not (authorizes or self._nats.is_exposed) or not await self.publishes.is_open_to_anybody(
             f"{self._config.clustering.namespace}.ack.check"
@@ -257,7 +275,7 @@ class ConnectionService(BaseServerService):
     @property
     def wait(self) -> str:
         for connection in self._to_nats:
-            if not connection.connected:
+            if self._waits_for_nats and not connection.connected:
                 servers = ", ".join(without_secrets(address.url) for address in connection.dialer.servers)
                 return f"waiting for NATS at {servers}: {connection.last_error or 'connecting'}"
         return ""
@@ -274,7 +292,7 @@ class ConnectionService(BaseServerService):
                     f"the NATS server {connection.server_name} does not answer on the {connection.purpose} "
                     "connection, and there is no other one"
                 )
-                yield ServerProblem(StatusCondition.NATS_DOWN, text, "restart it")
+                yield ServerProblem(StatusCondition.NATS_DOWN, text)
 
     def problems(self) -> Iterable[ServerProblem]:
         # Refused subscriptions on the `streams` connection are reported by the affected partitions.

@@ -247,20 +247,22 @@ class CursorStore:
 
         return await self.read(number, look_up)
 
-    async def unset_among(self, cursor_id: str, places: Iterable[tuple[str, int]]) -> list[tuple[str, int]]:
-        """Return the places in which a cursor has no position. Raises RpcFailedError.
+    async def offsets_in(
+        self, cursor_id: str, places: Iterable[tuple[str, int]]
+    ) -> dict[tuple[str, int], int]:
+        """Return the offset of a cursor, or NO_POSITION, where it can be read. Raises RpcFailedError.
 
         This server must lead the partitions of `__cursors` that store them.
         """
         batch = CursorBatch(cursor_id=cursor_id)
         for stream, partition in places:
             batch.cursors.add(stream=stream, partition=partition)
-        return [
-            (cursors[key].stream, cursors[key].partition)
+        return {
+            (cursors[key].stream, cursors[key].partition): found.offset
             for number, cursors in self.by_partition(batch).items()
             for key, found in (await self.fetch_all(number, cursors)).items()
-            if isinstance(found, CursorPosition) and found.offset == NO_POSITION
-        ]
+            if isinstance(found, CursorPosition)
+        }
 
     async def put(self, stream: str, partition: int, cursor_id: str, offset: int) -> None:
         """Store a position, whichever server leads its partition of `__cursors`. Raises RpcFailedError.

@@ -55,6 +55,7 @@ def load_manifest(data_dir: Path) -> Manifest:
         not content.is_damaged and content.revision >= revision and (power_lost or not content.is_torn)
     )
     entries = content.entries
+    copied = {key: entry.committed for key, entry in entries.items()} | content.copied
     for key, entry in entries.items():
         if power_lost and entry.synced < entry.committed:
             epochs = tuple(epoch for epoch in entry.epochs if epoch[1] < entry.synced)
@@ -62,7 +63,9 @@ def load_manifest(data_dir: Path) -> Manifest:
         if not is_intact:  # retention may have advanced the start since
             entries[key] = entries[key]._replace(start=UNKNOWN_START, trusted=False)
     revision = max(revision, content.revision)
-    manifest = Manifest(path, entries, revision=revision, is_intact=is_intact, journal=content.journal)
+    manifest = Manifest(
+        path, entries, revision=revision, is_intact=is_intact, journal=content.journal, copied=copied
+    )
     if is_intact:
         manifest.set_write_ahead_id(content.write_ahead_id)
     return manifest
@@ -73,7 +76,8 @@ def store_manifest(manifest: Manifest, broker: str, streams: Collection[StreamRe
     if not manifest.is_intact and manifest.revision and streams:
         logger.warning(
             "%s is missing, damaged or outdated, so messages that were lost before this start may go "
-            "unnoticed. Its replicas lead only after they are compared with all others",
+            "unnoticed, and NATS may not get the copies that it was owed. Its replicas lead only after they "
+            "are compared with all others",
             manifest.path,
         )
     try:

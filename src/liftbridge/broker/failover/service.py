@@ -24,13 +24,14 @@ tests/virtual/test_virtual_broken_links.py, tests/system/clustering/test_storage
 from __future__ import annotations
 
 import logging
+from functools import partial
 
 import trio
 
 from liftbridge.broker.cluster.health.monitor import POLL_INTERVAL, HealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.failover.other_servers import PROOF_TIMEOUT, PROVE_FITNESS, OtherServers
+from liftbridge.broker.failover.other_servers import PROOF_TIMEOUT, PROVE_DISK, PROVE_FITNESS, OtherServers
 from liftbridge.broker.failover.stepping_aside import SteppingAside
 from liftbridge.broker.metadata.forwarding import PROPOSE
 from liftbridge.broker.partitions.leadership.service import LeadershipService
@@ -49,6 +50,7 @@ COUNT_UNLINKED = PeerRequest("server.unlinked", NOTHING, Codec[int](lambda count
 # For how many polls a voter must have more links than the controller, because links open and close one after
 # another. The role has to move before the server at the other end of a broken link counts as cut off.
 BETTER_LINKED_POLLS = 3
+_RECENT_PROBLEM = "it has a problem, or had one a moment ago"
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -63,13 +65,16 @@ class FailoverService(BaseServerService):
         self._cluster = cluster = services[ClusterService].cluster
         self._controller = cluster.controller
         self._health = cluster.health
-        self._others = OtherServers(cluster)
+        self._others = OtherServers(cluster, self._monitor)
         self._stepping_aside = SteppingAside(
             cluster, self._monitor, self._others, services[LeadershipService].transfer
         )
-        self._proof = CoalescedCall(self._monitor.prove)
+        self._disk_proof = CoalescedCall(partial(self._monitor.prove, with_nats=False))
+        self._full_proof = CoalescedCall(partial(self._monitor.prove, with_nats=True))
         self._stuck_polls = 0
-        self._fit_polls = GRACE_POLLS + 1  # since it was last stuck or unable to store messages
+        self._fit_polls = GRACE_POLLS + 1  # since it was last stuck, or its disk last failed
+        self._nats_polls = GRACE_POLLS + 1  # since it last had no NATS
+        cluster.requests.serve(PROVE_DISK, self._prove_disk)
         cluster.requests.serve(PROVE_FITNESS, self._prove_fitness)
         cluster.requests.serve(COUNT_UNLINKED, self._count_unlinked)
 
@@ -80,10 +85,12 @@ class FailoverService(BaseServerService):
 
     async def _prove_fitness(self, _: None) -> str:
         """Respond with the reason why this server cannot take over from another; empty if it can."""
-        if self._fit_polls <= GRACE_POLLS:
-            # After an outage of NATS, the asking server may just not have reconnected yet.
-            return "it has a problem, or had one a moment ago"
-        return await self._proof.ask()
+        # After an outage of NATS, the asking server may just not have reconnected yet.
+        is_fit = min(self._fit_polls, self._nats_polls) > GRACE_POLLS
+        return await self._full_proof.ask() if is_fit else _RECENT_PROBLEM
+
+    async def _prove_disk(self, _: None) -> str:
+        return await self._disk_proof.ask() if self._fit_polls > GRACE_POLLS else _RECENT_PROBLEM
 
     async def _run(self) -> None:
         while True:
@@ -95,9 +102,11 @@ class FailoverService(BaseServerService):
         monitor = self._monitor
         stuck = monitor.stuck
         self._stuck_polls = self._stuck_polls + 1 if stuck else 0
-        self._fit_polls = 0 if stuck or monitor.cannot_store else self._fit_polls + 1
-        if not self._fit_polls and (HealthState.UNFIT in self._health.states or monitor.cut_off is not None):
-            # Publishers should get an error and try another server, rather than wait for this one's NATS.
+        own = monitor.own_condition()
+        self._fit_polls = self._fit_polls + 1 if own.has_disk and not stuck else 0
+        self._nats_polls = self._nats_polls + 1 if own.has_nats else 0
+        if not own.has_nats and (HealthState.UNFIT in self._health.states or monitor.cut_off is not None):
+            # Publishers that need NATS should get an error and try another server, rather than wait.
             self._publishes.close_if_silent()
         if stuck is None:
             self._come_unstuck()

@@ -25,6 +25,8 @@ from liftbridge.core.metadata.health import HealthEvent
 
 # How long it waits for followers that are still copying acked messages. Supervisors allow 60 s for a stop.
 HANDOVER_TIMEOUT = 30.0
+# How much of that it waits for copies for NATS that a successor of release 0.9.0 would not send.
+COPIES_TIMEOUT = 15.0
 # How long a stopping server waits until others lead its partitions.
 TRANSFER_TIMEOUT = 5.0
 
@@ -47,6 +49,7 @@ async def transfer_leaderships(services: ServiceRegistry) -> None:
     handover_deadline = trio.current_time() + HANDOVER_TIMEOUT
     with trio.move_on_at(handover_deadline):
         await replicator.hand_over_all()
+        await services[PartitionService].copier.drain_before_rollback(COPIES_TIMEOUT)
     with trio.move_on_after(TRANSFER_TIMEOUT):
         await services[LeadershipService].transfer.transfer_all()
     with trio.move_on_at(handover_deadline) as waiting:  # for partitions that it has been elected to since

@@ -153,7 +153,8 @@ class SteppingAside:
         if not (impairment := self._health.impairment):
             return []
         controller = self._controller
-        return successors(controller.state, controller.broker, self._cluster.requests.linked(), impairment)
+        changes = successors(controller.state, controller.broker, self._cluster.requests.linked(), impairment)
+        return self._transfer.need_nats(changes) if impairment is Impairment.NO_NATS else changes
 
     async def _transfer_for_one_poll(self, changes: Sequence[LeaderChange]) -> None:
         """Transfer the partitions whose successors get all acked messages within a poll and a round trip."""

@@ -102,6 +102,15 @@ class GroupAdmin:
         response.time = time.time_ns()
         return response
 
+    async def streams_of(self, name: str) -> list[str]:
+        """Return the streams that a group reads or has positions in. Raises MetadataError."""
+        check_ids(groupId=name)
+        await self._controller.refresh()
+        positions = await self._positions(name) if CURSORS_STREAM in self._state.streams else {}
+        group = self._state.groups.get(name)
+        subscribed = () if group is None else self._subscribed_partitions(group)
+        return sorted({stream for stream, _ in (*positions, *subscribed)})
+
     def _subscribed_partitions(self, group: ConsumerGroupRecord) -> Iterable[StreamPartition]:
         """Yield all partitions of the streams that the members of a group subscribe to."""
         for name in {name for member in group.members.values() for name in member.share}:

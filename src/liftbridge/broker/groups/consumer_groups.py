@@ -89,6 +89,8 @@ class ConsumerGroupManager:
         replace: bool = False,
         handover_timeout_ms: int = 0,
         work_timeout_ms: int = 0,
+        patterns: Collection[str] = (),
+        client: str = "",
     ) -> ConsumerGroupRecord:
         """Add a consumer to a group, which is created if necessary. Returns the group.
 
@@ -98,10 +100,12 @@ class ConsumerGroupManager:
             handover_timeout_ms: makes the member cooperative.
             work_timeout_ms: how much longer than the consumer timeout a silent member keeps its partitions.
                 It is ignored until an upgrade from 0.7.0 is finished.
+            patterns, client: as in `JoinGroupOperation`.
 
         Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, INTERNAL.
         """
-        stream_names = check_join(group_id, consumer_id, streams)
+        requested = check_join(group_id, consumer_id, patterns or streams)
+        stream_names = tuple(sorted(set(streams)))
         seen_join_index = 0  # of the member that the last attempt has found
 
         def join_index() -> int:
@@ -127,6 +131,8 @@ class ConsumerGroupManager:
                 replaced,
                 handover_timeout_ms,
                 work_timeout_ms,
+                requested if patterns else (),
+                client,
             )
 
         if instance:

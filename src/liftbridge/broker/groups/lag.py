@@ -12,7 +12,8 @@ deletion of one of their streams.
 
 A group is unattended in a partition if two consecutive refreshes find lag and no member, so members that
 restart are not reported. Neither are the positions that a mirror copies, whose members read the source.
-The status looks up the positions that it names again, so that a deleted group disappears at once.
+The status looks up the positions that it names again, so that a group disappears at once when it is deleted
+or reads on.
 
 Tests: tests/system/server/test_server_group_admin.py, tests/virtual/test_virtual_unattended_work.py.
 """
@@ -115,7 +116,7 @@ class GroupLagMonitor:
         self._detector.observe(progress, REFRESH_INTERVAL)
 
     async def unattended(self, cursors: CursorStore, limit: int) -> list[tuple[str, list[StreamPartition]]]:
-        """Return the first `limit` groups without members, except for positions that were deleted since."""
+        """Return the first `limit` groups without members, except for positions that have changed since."""
         groups = dict(islice(self._without_members(), limit))
         with trio.move_on_after(_LOOKUP_TIMEOUT), suppress(RpcFailedError):
             # A lookup would resume a paused partition, so it is made only where something was written.
@@ -126,8 +127,13 @@ class GroupLagMonitor:
             }
             for group, places in groups.items() if changed else ():
                 doubtful = [where for where in places if self._stored_in(group, where).id in changed]
-                deleted = set(await cursors.unset_among(GROUP_CURSORS + group, doubtful))
-                groups[group] = [where for where in places if where not in deleted]
+                offsets = await cursors.offsets_in(GROUP_CURSORS + group, doubtful)
+                moved = {
+                    where
+                    for where, offset in offsets.items()
+                    if reader_position(where, offset, group) not in self._without_member
+                }
+                groups[group] = [where for where in places if where not in moved]
         return [(group, places) for group, places in groups.items() if places]
 
     def _without_members(self) -> Iterator[tuple[str, list[StreamPartition]]]:
@@ -137,7 +143,9 @@ class GroupLagMonitor:
             if places := [
                 where
                 for where in self._unattended[group]
-                if where[0] in streams and streams[where[0]].mirror is None
+                if where[0] in streams
+                and streams[where[0]].mirror is None
+                and self._stored_in(group, where).leader == self._broker
             ]:
                 yield group, places
 
@@ -221,7 +229,9 @@ class GroupLagMonitor:
         ):
             return cached.positions
         stored = await self._listing.of_partition(partition.id)
-        if stored.problems and stored.problems[0] != self._problem:
+        # A single failure is normal while the partition changes its leader.
+        has_failed_before = cached is not None and cached.positions.problems
+        if stored.problems and has_failed_before and stored.problems[0] != self._problem:
             self._problem = stored.problems[0]
             logger.warning(
                 "the metrics and the status lack the lag of some consumer groups: %s", self._problem

@@ -12,6 +12,10 @@ Two cursors named `__group-begun:<group>` let a restarted server continue. That 
 number from which partitions count as added. That of partition 1 exists only while a start is unfinished, and
 holds the time at which the group subscribed.
 
+A pattern has a cursor of that name too, as if it were a stream. It holds the index of the metadata at which
+the group first asked for the pattern. A matching stream with a later index starts at its oldest message, even
+if the group had no members when it was created.
+
 Invariants:
 - A member is granted a partition only once its start is stored. The exception is what it may have from an
   earlier coordinator, as long as the positions cannot be read: it would take that partition as lost.
@@ -27,7 +31,7 @@ from __future__ import annotations
 import math
 import time
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
@@ -42,11 +46,13 @@ from liftbridge.core.metadata.groups import ConsumerGroupRecord, GroupMemberReco
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
-from liftbridge.net.rpc import RpcFailedError
+from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.grants import is_pattern, matching_streams
 from liftbridge.protocol.group_partitions import cursor_before
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.concurrency import visit_all
 
 # A delayed start lies this long before the subscription, because clocks differ, and because a message gets
@@ -159,6 +165,23 @@ class GroupStartPositionWriter:
         """Whether this cluster can store starts at all."""
         return CURSORS_STREAM in self._state.streams
 
+    async def begin_patterns(self, group: str, patterns: Iterable[str], index: int) -> None:
+        """Store the index at which a group begins with patterns, unless it has one. Raises RpcFailedError.
+
+        A group that already has positions in matching streams may come from a backup, which lacks the index.
+        It then counts all streams as later ones, so that it skips nothing.
+        """
+        if not self.is_supported:
+            return
+        positions = await self._listing.of_groups([group])
+        if positions.problems:
+            raise rpc_error(Reason.UNAVAILABLE, positions.problems[0])
+        read = {name for name, _ in positions.by_group[group]}
+        indexes = {
+            (each, _COUNT_CURSOR): 0 if any(matching_streams([each], read)) else index for each in patterns
+        }
+        await self._missing_cursors.store(BEGUN_CURSORS + group, indexes)
+
     async def store(self, group: str, starts: Mapping[str, StreamStart]) -> list[str]:
         """Try once to store what is missing, and update `starts`. Returns why some are still missing."""
         positions = await self._listing.of_groups([group])
@@ -177,6 +200,11 @@ class GroupStartPositionWriter:
             if (subscribed_ns := begun.get((name, _TIME_CURSOR))) is not None:
                 start.subscribed_ns = max(0, min(start.subscribed_ns, subscribed_ns))
                 start.is_delayed = True
+        streams = self._state.streams
+        for (pattern, _), index in begun.items():
+            for name in matching_streams([pattern], starts) if is_pattern(pattern, streams) else ():
+                if self._exists(name, starts[name]) and streams[name].created_index > index:
+                    starts[name].initial_count = 0
         missing = [(name, partition) for name, start in starts.items() for partition in start.missing]
         at_oldest = [where for where in missing if starts[where[0]].starts_at_oldest(where[1])]
         first_offsets = dict.fromkeys(at_oldest, 0)
@@ -191,10 +219,13 @@ class GroupStartPositionWriter:
                 first_offsets |= {where: bounds[where].first for where in earliest if where in bounds}
         with _collecting(problems):
             await self._store_positions(group, starts, first_offsets)
-        for name, start in starts.items():
-            if is_listed and self._exists(name, start):
+
+        async def record_progress(name: str) -> None:
+            if is_listed and self._exists(name, starts[name]):
                 with _collecting(problems):
-                    await self._record_progress(group, name, start, begun)
+                    await self._record_progress(group, name, starts[name], begun)
+
+        await visit_all(record_progress, starts)
         return problems
 
     def _exists(self, name: str, start: StreamStart) -> bool:

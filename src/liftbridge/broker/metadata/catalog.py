@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import secrets
 import uuid
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 
@@ -20,7 +21,7 @@ from liftbridge.core.metadata import durability
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import DurabilitySettings, MirrorRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation, DeleteStreamOperation
-from liftbridge.core.metadata.placement import ReplicaPlacement, place
+from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement, place
 from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.metadata.topology import Topology
 from liftbridge.core.metadata.validation import (
@@ -72,6 +73,8 @@ class StreamCatalog:
         self._broker = broker
         self._change = change
         self._refresh = refresh
+        # The creations that this server has placed and is waiting for, by a token of their call.
+        self._proposed: dict[object, CreateStreamOperation] = {}
 
     async def create_if_missing(
         self, name: str, creation: Callable[[ClusterState], CreateStreamOperation]
@@ -124,6 +127,8 @@ class StreamCatalog:
         if replication_cap:
             replication_factor = min(replication_factor, replication_cap)
 
+        call = object()
+
         def creation(state: ClusterState) -> CreateStreamOperation:
             operation = self.build_creation(
                 state,
@@ -146,9 +151,13 @@ class StreamCatalog:
             for setting, value in defaults.given().items():
                 if value and getattr(settings, setting) is None:
                     operation = replace(operation, settings=replace(operation.settings, **{setting: value}))
+            self._proposed[call] = operation
             return operation
 
-        return _stream(await self._change(creation))
+        try:
+            return _stream(await self._change(creation))
+        finally:
+            self._proposed.pop(call, None)
 
     def check_creation(
         self,
@@ -287,10 +296,24 @@ class StreamCatalog:
             broker for broker in brokers if broker != self._broker and not self._config.is_reachable(broker)
         ]
         topology = Topology(state.brokers.values(), unreachable)
-        # A broker that has just restarted leads nothing, but is about to get its leaderships back.
-        loads = [state.settled_load(broker) for broker in brokers]
+        loads = self._loads(state, brokers)
         leaders = [] if stream is None else [each.target[0] for each in stream.partitions]
         return place(partitions, replicas, loads, topology, leaders)
+
+    def _loads(self, state: ClusterState, brokers: Sequence[str]) -> list[BrokerLoad]:
+        """Return the loads that brokers are about to have.
+
+        A broker that has just restarted gets its leaderships back. The streams that this server has proposed
+        count too, or concurrent creations would all choose the same leader.
+        """
+        proposed = {each.name: each for each in self._proposed.values() if each.name not in state.streams}
+        placed = [placement for each in proposed.values() for placement in each.partitions]
+        hosted = Counter(broker for placement in placed for broker in placement.replicas)
+        led = Counter(placement.leader for placement in placed)
+        return [
+            BrokerLoad(load.broker, load.partitions + hosted[load.broker], load.leaders + led[load.broker])
+            for load in map(state.settled_load, brokers)
+        ]
 
     @property
     def serving_brokers(self) -> Sequence[str]:

@@ -28,7 +28,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 
 import trio
 
@@ -223,10 +223,14 @@ class MetadataController:
         self, decide: Decide | None, seconds: float, known: Operation | None = None
     ) -> Outcome | None:
         """Implement `change`. `known` is the result of `decide`, if that does not depend on the metadata."""
-        deadline = trio.current_time() + seconds
+        with ExitStack() as watching:
+            return await self._attempt_until(trio.current_time() + seconds, decide, known, watching)
+
+    async def _attempt_until(
+        self, deadline: float, decide: Decide | None, known: Operation | None, watching: ExitStack
+    ) -> Outcome | None:
         operation: Operation | None = None
         in_doubt: Operation | None = None  # the operation, if an earlier attempt may have committed it
-        since = 0  # the last index that was applied before the first attempt
         while not self._closed:
             role = self.consensus.role
             leads = self.is_leader
@@ -239,10 +243,9 @@ class MetadataController:
                     if leads and not self.is_leader:
                         continue  # the controller has changed during the wait for the turn
                     if operation is None:
-                        operation = await self._decide(decide, deadline)
-                        since = self.state.applied_index
-                    if operation is None:
-                        return None
+                        if (operation := await self._decide(decide, deadline)) is None:
+                            return None
+                        watch = watching.enter_context(self._state_machine.watching(operation))
                     needs_upgrade = self._needs_upgrade(operation)
                     if leads and not needs_upgrade:
                         return (await self._commit(operation)).unwrap()
@@ -253,7 +256,7 @@ class MetadataController:
                 with trio.CancelScope(deadline=deadline):
                     index = await self._client.ask(PROPOSE, operation.encode())
                     await self.consensus.wait_applied(index)
-                    return self._state_machine.outcome_at(index)
+                    return watch.outcome_at(index)
                 in_doubt = operation  # there was no answer in time
                 break
             except NotRaftLeaderError as error:
@@ -271,7 +274,7 @@ class MetadataController:
                     await self.refresh(deadline - trio.current_time())
                 except MetadataError:
                     break
-                outcome = self._state_machine.outcome_of(in_doubt, since)
+                outcome = watch.success()
                 if outcome is None:
                     raise
                 return outcome
@@ -423,10 +426,14 @@ class MetadataController:
         """
         if self.is_leader:
             return await self.propose(operation)
-        with trio.move_on_after(CONTROLLER_TIMEOUT), suppress(NotRaftLeaderError):
+        with (
+            self._state_machine.watching(operation) as watch,
+            trio.move_on_after(CONTROLLER_TIMEOUT),
+            suppress(NotRaftLeaderError),
+        ):
             index = await self._client.ask(PROPOSE, operation.encode())
             await self.consensus.wait_applied(index)
-            return self._state_machine.outcome_at(index)
+            return watch.outcome_at(index)
         raise _no_controller_error()
 
     async def ask_controller(self, kind: PeerRequest[Question, MetadataAnswer], question: Question) -> None:

@@ -18,6 +18,7 @@ from typing import ParamSpec, Protocol
 
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.requests import BYTES, NOTHING, PeerRequest
+from liftbridge.core.metadata.access import ChangeAccessOperation
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.mirror_operations import (
     PromoteMirrorOperation,
@@ -37,6 +38,7 @@ from liftbridge.core.metadata.operations import (
 from liftbridge.core.metadata.replica_operations import RebalanceOperation, RecordGapsOperation
 from liftbridge.core.metadata.stream_operations import (
     ClearSkipsOperation,
+    EditQueueOperation,
     EditStreamOperation,
     EraseMessagesOperation,
     FenceKeysOperation,
@@ -79,11 +81,13 @@ _REPEATABLE = (
     EraseMessagesOperation,
     SkipMessageOperation,
     ClearSkipsOperation,
+    EditQueueOperation,
     RegisterBrokerOperation,
     SetMaintenanceFlagOperation,
     RebalanceOperation,
     RecordGapsOperation,
     FinishUpgradeOperation,
+    ChangeAccessOperation,
 )
 
 

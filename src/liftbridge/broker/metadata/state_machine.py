@@ -1,6 +1,6 @@
 """Applies committed Raft entries and snapshots to the metadata, and notifies subscribers.
 
-It keeps the results of recent operations, so that a server can look up one that it has forwarded.
+A result is a whole record, which can have megabytes, so it is kept only while a proposer waits for it.
 
 Invariants:
 - Subscribers are called in index order, and never for a refused operation.
@@ -12,9 +12,9 @@ Tests: tests/broker/metadata/test_metadata_controller.py, tests/broker/metadata/
 from __future__ import annotations
 
 import time
-from collections import OrderedDict
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeAlias
 
@@ -31,9 +31,6 @@ from liftbridge.proto.internal_pb2 import ClusterSnapshot
 from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
-
-# How many results of applied operations are kept, so that a broker can look up one that it forwarded.
-OUTCOMES_KEPT = 4096
 
 Subscriber = Callable[[int, Operation, Outcome], None]
 # Returns the operation to commit in the given state, if any.
@@ -55,6 +52,34 @@ class AppliedOperation:
         return self.outcome
 
 
+@dataclass(eq=False, slots=True)
+class OutcomeWatch:
+    """The results that one operation has had since the watch began, by index.
+
+    Attributes:
+        is_complete: false once a snapshot has replaced operations, whose results are unknown.
+    """
+
+    operation: Operation
+    applied: dict[int, AppliedOperation] = field(default_factory=dict)
+    is_complete: bool = True
+
+    def outcome_at(self, index: int) -> Outcome:
+        """Return the result at an applied index. Raises MetadataError."""
+        if index not in self.applied:
+            raise MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+        return self.applied[index].unwrap()
+
+    def success(self) -> Outcome | None:
+        """Return the latest result, or None if there were only refusals. Raises MetadataError if unknown."""
+        for applied in reversed(self.applied.values()):
+            if not isinstance(applied.outcome, MetadataError):
+                return applied.outcome
+        if not self.is_complete:
+            raise MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+        return None
+
+
 class MetadataStateMachine:
     """The metadata as the replicated state machine.
 
@@ -73,27 +98,17 @@ class MetadataStateMachine:
         self.store_level: Callable[[int], Awaitable[None]] | None = None
         self.replay_seconds = 0.0
         self._directory = directory
-        self._recent: OrderedDict[int, AppliedOperation] = OrderedDict()
-        self._complete_after = 0  # `_recent` has all operations after this index
+        self._watches: set[OutcomeWatch] = set()
 
-    def outcome_at(self, index: int) -> Outcome:
-        """Return the result of a recently applied operation by its index. Raises MetadataError."""
-        applied = self._recent.get(index)
-        if applied is None:  # it arrived in a snapshot, or has been evicted
-            raise MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
-        return applied.unwrap()
-
-    def outcome_of(self, operation: Operation, since: int) -> Outcome | None:
-        """Return the result of an operation that was applied after the index `since`. Returns None if it was
-        refused or not applied. Raises MetadataError when the result is no longer available."""
-        for applied in reversed(self._recent.values()):
-            if applied.index <= since:
-                break
-            if applied.operation == operation and not isinstance(applied.outcome, MetadataError):
-                return applied.outcome
-        if since < self._complete_after:
-            raise MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
-        return None
+    @contextmanager
+    def watching(self, operation: Operation) -> Iterator[OutcomeWatch]:
+        """Collect the results of an operation that this server is about to propose."""
+        watch = OutcomeWatch(operations.decode(operation.encode()))  # as it will come from the journal
+        self._watches.add(watch)
+        try:
+            yield watch
+        finally:
+            self._watches.remove(watch)
 
     async def prepare(self, change: bytes | RaftStateSnapshot) -> None:
         """Call `store_level` if an operation or a snapshot is about to raise the feature level."""
@@ -131,9 +146,10 @@ class MetadataStateMachine:
         if not isinstance(outcome, MetadataError):
             for subscriber in self.subscribers:
                 subscriber(index, operation, outcome)
-        applied = self._recent[index] = AppliedOperation(index, operation, outcome)
-        if len(self._recent) > OUTCOMES_KEPT:
-            self._complete_after, _ = self._recent.popitem(last=False)
+        applied = AppliedOperation(index, operation, outcome)
+        for watch in self._watches:
+            if watch.operation == operation:
+                watch.applied[index] = applied
         return applied
 
     def snapshot(self) -> bytes:
@@ -152,7 +168,8 @@ class MetadataStateMachine:
                 f"{path} holds the state of index {self.state.applied_index}, which does not match its "
                 "name; restore the directory from a copy"
             )
-        self._complete_after = self.state.applied_index
+        for watch in self._watches:
+            watch.is_complete = False
         for subscriber in self.restore_subscribers:
             subscriber()
 

@@ -39,11 +39,19 @@ from liftbridge.broker.partition_health import PartitionHealthProblem, Partition
 from liftbridge.core.metadata.erasures import MAX_AT_ONCE
 from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
 from liftbridge.core.metadata.mirrors import edit_for
-from liftbridge.core.metadata.model import OWN_SUBJECTS, MirrorSyncState, StreamRecord, StreamSettings
+from liftbridge.core.metadata.model import (
+    OWN_SUBJECTS,
+    MirrorSyncState,
+    StreamRecord,
+    StreamSettings,
+    decode_queues,
+)
+from liftbridge.core.metadata.queue_edits import edits_towards
 from liftbridge.core.metadata.validation import CURSORS_STREAM, check_more_subjects
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.conditions import StatusCondition
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.stream_state import state
 from liftbridge.stream_state.description import definition_of, settings_in_effect, subjects_of
@@ -193,6 +201,9 @@ class MirrorStateCopier:
             followed, erasures=await self._erase_missed(source, stores, exported, ends, followed)
         )
         await self._record(self._services.creation.carried(exported.description, StreamSettings()), followed)
+        if self._controller.state.in_effect(FeatureLevel.QUEUE_SETTINGS):
+            for edit in edits_towards(self._stream(), dict(decode_queues(exported.description.queues))):
+                await self._controller.propose(edit)
         if failures:
             raise failures[0]
         if not complete:

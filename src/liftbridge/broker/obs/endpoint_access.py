@@ -1,7 +1,7 @@
 """Authorizes HTTP requests for metrics and problems when `http.authz.enabled` is set.
 
 Clients send the same tokens as in gRPC calls, so the endpoint uses TLS if the gRPC server does, and must
-otherwise listen on loopback. Clients need permission for the action `Status`, which reveals similar data.
+otherwise listen on loopback. Clients need the permission for the RPC `Status`, which reveals similar data.
 
 The endpoint has its own TLS context, because its clients use HTTP/1.1. The context is recreated whenever the
 gRPC server has loaded a new certificate.
@@ -21,9 +21,6 @@ from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode
 from liftbridge.protocol.credentials import HEADER
-
-ACTION = "Status"
-RESOURCE = "*"
 
 _HTTP_STATUS = {
     StatusCode.UNAUTHENTICATED: 401,
@@ -75,11 +72,13 @@ class HttpEndpointAuthorizer:
         authorizer = self._services[AccessControlService].authorizer
         if not self.enabled or authorizer is None:
             return None
+        if not self._services[AccessControlService].knows_stored:
+            return 503, "this server is starting, and does not know the cluster's tokens yet"
         given = _token(request)
         metadata = () if given is None else ((HEADER, given),)
         context = CallContext(request.target.decode("ascii", "replace"), peer, metadata=metadata)
         try:
-            await authorizer.check(context, ACTION, RESOURCE)
+            await authorizer.check_monitoring(context)
         except RpcFailedError as error:
             return _HTTP_STATUS.get(error.status.status_code, 403), error.status.status_message
         return None

@@ -16,10 +16,10 @@ from __future__ import annotations
 import json
 import logging
 import os
-import sys
 import time
 from typing import TYPE_CHECKING, TextIO
 
+from liftbridge.broker.obs.log_output import STANDARD_ERROR, LogOutput
 from liftbridge.util.printable import printable
 
 ROOT = "liftbridge"
@@ -90,7 +90,7 @@ def _joined(text: str) -> str:
 
 
 if TYPE_CHECKING:
-    _Handler = logging.StreamHandler[TextIO]
+    _Handler = logging.StreamHandler[TextIO | LogOutput]
 else:  # StreamHandler is not subscriptable at run time in Python 3.10
     _Handler = logging.StreamHandler
 
@@ -98,7 +98,7 @@ else:  # StreamHandler is not subscriptable at run time in Python 3.10
 class _ServerLogHandler(_Handler):
     """The handler that `setup` installs. A distinct type lets a second call find and replace it."""
 
-    def __init__(self, stream: TextIO) -> None:
+    def __init__(self, stream: TextIO | LogOutput) -> None:
         super().__init__(stream)
         self._prioritized = is_journal(stream)
 
@@ -112,7 +112,7 @@ def journal_prefix(level: int) -> str:
     return f"<{_PRIORITIES.get(level, 6)}>"
 
 
-def is_journal(stream: TextIO) -> bool:
+def is_journal(stream: TextIO | LogOutput) -> bool:
     """Whether a stream is connected to the systemd journal, whose device and inode are in JOURNAL_STREAM."""
     journal_stream = os.environ.get("JOURNAL_STREAM")
     if not journal_stream:
@@ -143,7 +143,7 @@ def setup(
         stream: where to write; standard error by default.
     """
     threshold = _LEVELS[level]
-    handler = _ServerLogHandler(stream if stream is not None else sys.stderr)
+    handler = _ServerLogHandler(stream if stream is not None else STANDARD_ERROR)
     handler.setFormatter(JsonFormatter() if form == "json" else LineFormatter())
     logging.captureWarnings(form == "json")
     root = logging.getLogger()

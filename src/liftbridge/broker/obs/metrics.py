@@ -20,6 +20,7 @@ import trio
 
 from liftbridge import __version__
 from liftbridge.broker.obs import stalls
+from liftbridge.broker.obs.log_output import STANDARD_ERROR
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.util.containment import contained
 from liftbridge.util.prometheus import MetricFamilies, MetricFamily
@@ -37,6 +38,8 @@ def collect(services: ServiceRegistry, loop: stalls.LoopStallMonitor) -> list[Me
     delays = found.add("histogram", "loop_delay_seconds", text)
     delays.add_histogram(stalls.BOUNDS, loop.counts, loop.total)
     found.gauge("loop_delay_max_seconds", "The longest event loop delay since the start.", loop.longest)
+    text = "Lines of the log that were dropped, because its reader was too slow."
+    found.counter("log_lines_dropped_total", text).add(STANDARD_ERROR.dropped)
     for service in services:
         with contained("monitoring", type(service).__name__):
             service.add_metrics(found)

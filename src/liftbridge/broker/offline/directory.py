@@ -30,7 +30,7 @@ from pathlib import Path
 
 from liftbridge.broker.datadir.boot_marker import forget_boot
 from liftbridge.broker.datadir.format_version import NewerFormatError, read_format_version
-from liftbridge.broker.datadir.identity import LOCK_FILE
+from liftbridge.broker.datadir.identity import LOCK_FILE, METADATA_DIRECTORY, STATE_FILE
 from liftbridge.broker.datadir.manifest import load_manifest
 from liftbridge.broker.datadir.reserve import write_with_reserve
 from liftbridge.broker.datadir.revision import server_id_in
@@ -138,11 +138,18 @@ class OfflineDirectory:
         return f"the directory is read-only, so copy it with `cp -a {shlex.quote(str(self.path))} COPY`"
 
     def check_writable(self) -> None:
-        """Raise OfflineDirectoryError if the directory is on a read-only file system."""
+        """Raise OfflineDirectoryError if the directory is read-only, or belongs to another user."""
         if _is_read_only(self.path):
             raise OfflineDirectoryError(
                 f"{self.path} cannot be changed: {self._copy_advice()}, and run this command on the copy"
             )
+        # The directory itself may be a mount point, which belongs to root.
+        for file in (*self.path.glob(STATE_FILE), *self.path.glob(METADATA_DIRECTORY)):
+            if (owner := file.stat().st_uid) != os.geteuid():
+                raise OfflineDirectoryError(
+                    f"run this as user {owner}, who owns {file} and has to read the new files; for example, "
+                    f"begin the command with `sudo -u '#{owner}'`"
+                )
 
     @property
     def is_unfinished(self) -> bool:

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from liftbridge.broker.authz.files import AuthzFileError, read_model, read_rules
+from liftbridge.broker.authz.files import DEFAULT_MODEL, AuthzFileError, read_model, read_rules
 from liftbridge.broker.authz.idle_rules import may_apply
 from liftbridge.broker.authz.policy import AuthorizationPolicy
 from liftbridge.broker.authz.rpcs import CREATE_STREAM, RECORD_SUBJECT
@@ -51,9 +51,9 @@ class MissingRules:
         idle: a sentence for each line of the policy that can never apply.
     """
 
-    def __init__(self, model_file: Path, policy_file: Path) -> None:
+    def __init__(self, model_file: Path | None, policy_file: Path) -> None:
         try:
-            model = read_model(model_file)
+            model = DEFAULT_MODEL if model_file is None else read_model(model_file)
             rules = read_rules(policy_file, model)
             self._policy = AuthorizationPolicy(model, rules, str(policy_file))
         except AuthzFileError as error:

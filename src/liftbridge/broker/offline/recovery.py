@@ -13,7 +13,6 @@ Tests: tests/admin/test_recovery.py, tests/virtual/test_virtual_recovery.py.
 
 from __future__ import annotations
 
-import os
 import uuid
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -61,13 +60,8 @@ def locked_recovery(
 ) -> Iterator[ClusterRecovery]:
     """Lock a data directory, and yield its recovery. Errors of the block become OfflineDirectoryError too."""
     try:
-        files = [*path.glob(STATE_FILE), *path.glob(METADATA_DIRECTORY)]
-        if not files:
+        if not [*path.glob(STATE_FILE), *path.glob(METADATA_DIRECTORY)]:
             raise OfflineDirectoryError(f"{path} is not the data directory of a server; name its `data.dir`")
-        if (owner := files[0].stat().st_uid) != os.geteuid():
-            raise OfflineDirectoryError(
-                f"run this as user {owner}, who owns {files[0]} and has to read the new files"
-            )
         directory = OfflineDirectory.open(path, Purpose.CHANGE)
         directory.check_writable()
         with closing(DataDirectory.open(path)) as data:

@@ -5,7 +5,9 @@ changes, and `lifecycle.py` is the task of each replica. They use these packages
 `maintenance` have services of their own:
 
 - `replica`: the state, the log and the roles of one replica.
-- `nats`: how messages arrive from NATS, and how they are published there.
+- `intake`: how messages get from NATS into the log, and through a failover.
+- `copies`: how committed messages are copied to NATS.
+- `nats`: how gRPC calls publish through NATS.
 - `leadership`: how a leadership moves without a loss of messages.
 - `reading`: subscriptions, and reads of keys.
 - `maintenance`: retention, compaction, expiry, erasure and the scrub.

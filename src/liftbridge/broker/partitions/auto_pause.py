@@ -24,8 +24,8 @@ from liftbridge.broker.partitions.replica.partition import PartitionReplica, Rep
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.containment import contained
 
-# The delay after a pause attempt, and the minimum check interval while subscribers or a reassignment prevent
-# a pause.
+# The delay after a pause attempt, and the minimum check interval while subscribers, a reassignment or copies
+# for NATS prevent a pause.
 RETRY_DELAY = 1.0
 
 PauseIdle = Callable[[Sequence[PartitionReplica]], Awaitable[None]]
@@ -53,7 +53,8 @@ def seconds_until_idle(partition: PartitionReplica) -> float:
     if settings.streams.auto_pause_disable_if_subscribers and partition.subscribers > 0:
         return max(limit, RETRY_DELAY)
     remaining = partition.replica_log.active_at + limit - time.monotonic()
-    return max(remaining, RETRY_DELAY) if partition.metadata.moving else remaining
+    owes_copies = partition.replica_log.copied <= partition.replica_log.high_watermark
+    return max(remaining, RETRY_DELAY) if partition.metadata.moving or owes_copies else remaining
 
 
 class IdlePartitionPauser:

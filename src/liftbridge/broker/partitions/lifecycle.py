@@ -32,10 +32,12 @@ import trio
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.partition_health import PartitionHealthProblem, log_problem
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds_until_idle
-from liftbridge.broker.partitions.leadership.standby_recovery import StandbyRestorer
-from liftbridge.broker.partitions.leadership.takeover import Takeover
+from liftbridge.broker.partitions.copies.copier import NatsCopier
+from liftbridge.broker.partitions.intake import intake_events, leader_intake
+from liftbridge.broker.partitions.intake.standby_recovery import StandbyRestorer
+from liftbridge.broker.partitions.intake.takeover import Takeover
 from liftbridge.broker.partitions.maintenance.jobs import MaintenanceJobs
-from liftbridge.broker.partitions.replica import candidacy, intake_events, leader_intake, role_switcher
+from liftbridge.broker.partitions.replica import candidacy, role_switcher
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.offline_role import OfflineRole
@@ -78,6 +80,7 @@ class ReplicaLifecycle:
         jobs: MaintenanceJobs,
         autopause: IdlePartitionPauser,
         restorer: StandbyRestorer,
+        copier: NatsCopier,
         wait_current: Callable[[], Awaitable[None]],
         *,
         power_lost: bool,
@@ -86,12 +89,12 @@ class ReplicaLifecycle:
         self._old_keys_file = config.streams.encryption_old_keys_file
         self._held_messages = services.held_messages
         self._ingest = services.ingest.connection
-        self._copies = services.paths.copies
         self._replicator = services.replicator
         self._repairer = services.repairer
         self._jobs = jobs
         self._autopause = autopause
         self._restorer = restorer
+        self._copier = copier
         self._wait_current = wait_current
         self._manifest = services.log_resources.manifest
         self._power_lost = power_lost
@@ -118,7 +121,8 @@ class ReplicaLifecycle:
                     if (role := role_switcher.begin_role(partition)) is not None:
                         async with trio.open_nursery() as role.nursery:
                             if isinstance(role, LeaderRole):
-                                await self._lead(partition, role)
+                                with self._copier.copying(partition, role):
+                                    await self._lead(partition, role, role.nursery)
                             else:
                                 await self._follow(partition, role)
                 except Exception as error:
@@ -172,11 +176,11 @@ class ReplicaLifecycle:
 
     # -- leading and following ---------------------------------------------------------------------------
 
-    async def _lead(self, partition: PartitionReplica, role: LeaderRole) -> None:
+    async def _lead(self, partition: PartitionReplica, role: LeaderRole, tasks: trio.Nursery) -> None:
         """Take over as leader, then sleep, waking only to retry after a failed write or to pause
         when idle."""
         try:
-            await self._take_over(partition, role)
+            await self._take_over(partition, role, tasks)
             while role.nursery is not None:
                 if (problem := partition.retried_failure) is not None:
                     with self._retries.delay(partition, problem.cause):
@@ -192,13 +196,12 @@ class ReplicaLifecycle:
         finally:
             role.cancel()  # unlike `role.end()`, this lets a closing leader store in-flight messages
 
-    async def _take_over(self, partition: PartitionReplica, role: LeaderRole) -> None:
+    async def _take_over(self, partition: PartitionReplica, role: LeaderRole, tasks: trio.Nursery) -> None:
         """Store what was published before this leadership (`takeover.py`), and become ready."""
         role.commit_stored()
         if partition.subscribes_to_nats:
-            await Takeover(
-                partition, role, self._restorer, self._held_messages, self._ingest, self._copies
-            ).run()
+            takeover = Takeover(partition, role, self._restorer, self._held_messages, self._ingest)
+            await tasks.start(takeover.run)
         elif not role.ended:
             leader_intake.lead_without_nats(partition.intake, role.committer)
         if partition.is_resumed and not role.ended:
@@ -219,6 +222,7 @@ class ReplicaLifecycle:
     async def _follow(self, partition: PartitionReplica, role: FollowerRole) -> None:
         """Start following, and sleep until the role is cancelled."""
         try:
+            self._copier.check_leader(partition.replica_log)
             role.follow()
             self._set_ready(partition)
             while role.nursery is not None:

@@ -77,15 +77,8 @@ class ReplicaMetrics:
 
     def _add_copies(self, metrics: MetricFamilies) -> None:
         """Add the metrics for publishes that bypass NATS and are republished to it afterwards."""
-        copies = self._publisher.copies
-        saved = self._publisher.interest.saved
         text = "Messages that this server stored directly, without a round trip through NATS."
-        metrics.counter("messages_direct_total", text, copies.total + saved)
-        text = "NATS copies of direct messages that were not sent, because nobody would have received them."
-        metrics.counter("copies_saved_total", text, saved)
-        metrics.gauge("copies_unconfirmed", "NATS copies of direct messages not yet confirmed.", copies.count)
-        text = "NATS copies of direct messages that were resent after a lost connection."
-        metrics.counter("copies_repeated_total", text, copies.repeated)
+        metrics.counter("messages_direct_total", text, self._replicas.counts.messages_direct)
         text = "NATS copies of direct messages that came back to their leader and were dropped."
         metrics.counter("copies_returned_total", text, self._replicas.counts.copies_dropped)
 

@@ -23,6 +23,7 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import leaderless_problem
 from liftbridge.broker.partitions.auto_pause import is_idle
+from liftbridge.broker.partitions.intake.takeover import CALLS_WAIT
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
 from liftbridge.broker.partitions.replicas import ReplicaManager
@@ -42,7 +43,7 @@ from liftbridge.util.concurrency import visit_all
 # How long a pause request waits for partitions to release their resources. After that, the request returns
 # and the release continues in the background.
 RELEASE_TIMEOUT = 5.0
-# How long publishers wait until a new leader receives messages.
+# How long publishers wait until a new leader receives messages from NATS.
 LEADER_READY_TIMEOUT = 5.0
 # How long to wait for the leader of a resumed partition. The controller may first spend up to 6 s comparing
 # the replicas' logs to choose one.
@@ -169,8 +170,12 @@ class PartitionPauseManager:
         # Stop blocking publishers now. Otherwise, calls with short deadlines could all time out before the
         # leader responds, and no publish would ever succeed.
         self._replicas.routes.found_leader(key)
-        with trio.move_on_after(LEADER_READY_TIMEOUT):
-            await self._readiness.wait(state.stream(name), [partition_id])
+        await self._wait_subscribed(state.stream(name), partition_id)
+
+    async def _wait_subscribed(self, stream: StreamRecord, partition_id: int) -> None:
+        """Wait for a new leader. Only a load-balance group waits long, because lanes resend their parts."""
+        with trio.move_on_after(LEADER_READY_TIMEOUT if stream.group else CALLS_WAIT):
+            await self._readiness.wait(stream, [partition_id])
 
     async def resumed(self, name: str, partition_id: int) -> None:
         """Wait until the leader of a partition can be read, resuming the partition if it is paused.
@@ -190,7 +195,7 @@ class PartitionPauseManager:
             await self._replicas.routes.wait_unblocked((stream.stream_id, partition_id))
             if resumed and state.partition(name, partition_id).leader != self._controller.broker:
                 # Another broker leads the partition, and needs a moment to open it.
-                await self._readiness.wait(self._controller.state.stream(name), [partition_id])
+                await self._wait_subscribed(self._controller.state.stream(name), partition_id)
             partition = self._replicas.partition(name, partition_id)
             if partition is None:
                 return

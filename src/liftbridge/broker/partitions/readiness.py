@@ -20,8 +20,8 @@ from functools import partial
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.partitions.intake.subscribing import unneeded_subjects
 from liftbridge.broker.partitions.ready_request import READY, about_partitions
-from liftbridge.broker.partitions.replica.subscribing import unneeded_subjects
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id

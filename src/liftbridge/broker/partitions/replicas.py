@@ -25,7 +25,7 @@ from __future__ import annotations
 import contextlib
 import uuid
 from collections import defaultdict
-from collections.abc import Collection, Container, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 
 import trio
@@ -34,19 +34,21 @@ from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
 from liftbridge.broker.datadir.service import StorageService
-from liftbridge.broker.partitions.intake_updates import IntakeUpdater
+from liftbridge.broker.partitions.copies.copier import LAST_COPIES_TIMEOUT, NatsCopier
+from liftbridge.broker.partitions.intake.intake_updates import IntakeUpdater
+from liftbridge.broker.partitions.intake.nats_intake import IntakeRegistry
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
 from liftbridge.broker.partitions.local_stream import LocalStream
 from liftbridge.broker.partitions.maintenance.jobs import MaintenanceJobs
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.partitions.removal import ReplicaRemover
 from liftbridge.broker.partitions.replica import candidacy, role_switcher
-from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.routes import PublishRoutes
 from liftbridge.broker.partitions.runner import ReplicaNursery, ReplicaRunner
 from liftbridge.broker.replication.range_verification import VERIFY_RANGE, verify
+from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
@@ -56,7 +58,6 @@ from liftbridge.core.metadata.operation_format import decode_key
 from liftbridge.core.metadata.operations import DeleteStreamOperation, FinishUpgradeOperation, Operation
 from liftbridge.core.metadata.replicas import ClusterOperationResult
 from liftbridge.core.metadata.state import Outcome
-from liftbridge.net.nats.backlog import Traffic
 from liftbridge.net.nats.connection import NatsUnavailableError
 from liftbridge.proto import internal_pb2
 
@@ -81,6 +82,7 @@ class ReplicaManager:
         tasks: ReplicaNursery,
         lifecycle: ReplicaLifecycle,
         publisher: NatsPublisher,
+        copier: NatsCopier,
         jobs: MaintenanceJobs,
         intakes: IntakeRegistry,
     ) -> None:
@@ -95,6 +97,7 @@ class ReplicaManager:
         self._jobs = jobs
         self._paths = publisher.paths
         self._publisher = publisher
+        self._copier = copier
         self._local: dict[uuid.UUID, LocalStream] = {}
         self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
         self._files = ReplicaDirectoryManager(
@@ -376,13 +379,15 @@ class ReplicaManager:
             else:
                 was_paused = partition.state is ReplicaState.PAUSED
                 before = partition.stream
-                purged = partition.metadata.purged
+                purged, leader = partition.metadata.purged, partition.metadata.leader
                 leads_alone = partition.is_named_leader and candidacy.may_keep_leading(
                     partition.replica_log, metadata
                 )
                 role_switcher.apply_metadata(
                     partition, stream, metadata, self._leads(metadata) or leads_alone
                 )
+                if metadata.leader != leader:
+                    self._copier.check_leader(partition.replica_log)
                 if (
                     stream.settings != before.settings
                     or stream.guarantees != before.guarantees
@@ -441,19 +446,19 @@ class ReplicaManager:
     async def _pause(self, partitions: list[PartitionReplica]) -> None:
         """Stop paused partitions once the messages published before the pause have arrived. Later publishers
         are already blocked."""
-        await self.wait_received({partition.stream.name for partition in partitions})
+        await self.wait_received()
+        await self._copier.drain(map(key_of, partitions), LAST_COPIES_TIMEOUT)
         async for partition in in_slices(partitions):
             partition.stop()
 
-    async def wait_received(self, streams: Container[str]) -> None:
-        """Wait until these streams have received everything that clients of this server have published
+    async def wait_received(self) -> None:
+        """Wait until the local leaders have received everything that clients of this server have published
         before this call. Without NATS, or after a time limit, messages may be missing.
 
         First NATS has to get the messages. Then the ingest connection is flushed. NATS keeps the order, so
         the messages arrive before the answer to the flush.
         """
         with trio.move_on_after(DRAIN_TIMEOUT):
-            await self._publisher.connection.pacer.wait_written(Traffic.COPIES, streams)
             with contextlib.suppress(NatsUnavailableError):
                 await self._publisher.published()
             with contextlib.suppress(NatsUnavailableError):

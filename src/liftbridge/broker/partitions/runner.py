@@ -22,11 +22,11 @@ import trio
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
 from liftbridge.broker.datadir.service import StorageService
+from liftbridge.broker.partitions.intake.nats_intake import IntakeRegistry
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
 from liftbridge.broker.partitions.local_stream import LocalStream
 from liftbridge.broker.partitions.maintenance.cleaner import LogCleaner
 from liftbridge.broker.partitions.replica import candidacy
-from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.routes import PublishRoutes

@@ -25,15 +25,19 @@ from liftbridge.broker.datadir.reserve import write_with_reserve
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.catch_up import CatchUpProgress
-from liftbridge.broker.partitions.leadership.standby_recovery import StandbyRestorer
+from liftbridge.broker.partitions.copies.copier import LAST_COPIES_TIMEOUT, NatsCopier
+from liftbridge.broker.partitions.copies.recorders import RECORDED, answer_recorded
+from liftbridge.broker.partitions.intake.acks import NatsAckSender
+from liftbridge.broker.partitions.intake.gaps import GapRecorder
+from liftbridge.broker.partitions.intake.held_messages import HeldMessageBuffer
+from liftbridge.broker.partitions.intake.ingest import IngestConnection
+from liftbridge.broker.partitions.intake.nats_intake import IntakeRegistry
+from liftbridge.broker.partitions.intake.standby_recovery import StandbyRestorer
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
 from liftbridge.broker.partitions.maintenance.commit_recorder import CommitRecorder
 from liftbridge.broker.partitions.maintenance.jobs import MaintenanceJobs
 from liftbridge.broker.partitions.maintenance.long_delays import RetentionMaxAgeCache
 from liftbridge.broker.partitions.metrics import ReplicaMetrics
-from liftbridge.broker.partitions.nats.gap_recorder import GapRecorder
-from liftbridge.broker.partitions.nats.held_back import held_back_problems
-from liftbridge.broker.partitions.nats.ingest import IngestConnection
 from liftbridge.broker.partitions.nats.nats_ack_streams import NatsAckSubjectLookup
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
 from liftbridge.broker.partitions.nats.writable_subjects import WritableSubjects
@@ -41,14 +45,12 @@ from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.reading.erasure_guard import ErasureGuard
 from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
-from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.partitions.runner import ReplicaNursery
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.broker.time_slices import BurstLogger
-from liftbridge.net.nats.backlog import Traffic
 from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.containment import retrying
 from liftbridge.util.prometheus import MetricFamilies
@@ -67,8 +69,10 @@ class PartitionService(BaseServerService):
     Attributes:
         replicas: starts, stops and looks up the replicas.
         publisher: publishes to partitions, here and on other servers.
+        copier: sends NATS the copies of what gRPC clients have published.
         jobs: the maintenance with which replicas register.
         intakes: what the replicas share in order to receive messages from NATS.
+        held_messages: keeps those messages for the next leader during a transfer.
         restorer: stores the messages that a leader has missed.
     """
 
@@ -79,16 +83,34 @@ class PartitionService(BaseServerService):
         cluster = cluster_service.cluster
         replication = services[ReplicationService]
         self._controller = controller = cluster_service.controller
-        self._acks = connections.acks
+        self._acks = NatsAckSender(connections.acks)
         _configure_logs(services)
         self.jobs = MaintenanceJobs(services)
         self.publisher = NatsPublisher(
             connections.publishes, config.clustering.namespace, services.read_cycle
         )
+        self.copier = copier = NatsCopier(
+            self.publisher,
+            connections.streams,
+            controller.state,
+            cluster.requests,
+            services.read_cycle,
+            embeds_nats=config.nats.embedded,
+        )
+        cluster.requests.serve(
+            RECORDED, partial(answer_recorded, copier.readers, cluster_service.nats_paths.wait_received)
+        )
         self.retentions = self.publisher.routes.retentions = RetentionMaxAgeCache(config, controller)
         self.confirmer = LeaderConfirmer(controller, cluster.timeouts.session)
         self.intakes = IntakeRegistry(
             config.nats.standby_max_bytes, connections.streams, GapRecorder(controller, connections.gaps)
+        )
+        self.held_messages = HeldMessageBuffer(
+            controller,
+            connections.streams,
+            cluster.requests,
+            cluster.timeouts,
+            cluster_service.nats_paths.is_routed_to,
         )
         self.restorer = StandbyRestorer(cluster_service)
         self._autopause = IdlePartitionPauser()
@@ -113,15 +135,15 @@ class PartitionService(BaseServerService):
         state = self._controller.state
         tasks = ReplicaNursery()
         dependencies = ReplicaDependencies(
-            IngestConnection(connections.streams, connections.acks),
-            connections.acks,
+            IngestConnection(connections.streams),
+            self._acks,
             self.publisher.router,
             self.publisher.paths,
             storage.flusher,
             tasks.spawn,
             replication.replicator,
             replication.repairer,
-            replication.held_messages,
+            self.held_messages,
             WritableSubjects(state),
             NatsAckSubjectLookup(state, services.config, self.publisher.paths),
             self.confirmer,
@@ -134,17 +156,19 @@ class PartitionService(BaseServerService):
             self.jobs,
             self._autopause,
             self.restorer,
+            self.copier,
             self._controller.wait_current,
             power_lost=storage.power_lost,
         )
         return ReplicaManager(
-            services, dependencies, tasks, lifecycle, self.publisher, self.jobs, self.intakes
+            services, dependencies, tasks, lifecycle, self.publisher, self.copier, self.jobs, self.intakes
         )
 
     async def start(self) -> None:
         """Open the partitions."""
-        self.tasks.start_soon(retrying, "nats_copies", self.publisher.copies.run)
-        self.tasks.start_soon(retrying, "nats_copies", self.publisher.interest.run)
+        self.tasks.start_soon(retrying, "nats_copies", self.copier.run)
+        self.tasks.start_soon(retrying, "nats", self._acks.run)
+        self.tasks.start_soon(retrying, "handover", self.held_messages.run)
         await self.tasks.start(self.replicas.run)
         self.tasks.start_soon(retrying, "standby", self.intakes.gaps.run)
         self.tasks.start_soon(retrying, "manifest", self._recorder.run)
@@ -159,22 +183,23 @@ class PartitionService(BaseServerService):
             self._progress.reason = ""  # nothing is missing, so a replica that falls behind has another cause
 
     async def stop(self) -> None:
+        await self.copier.drain(self.copier.readers, LAST_COPIES_TIMEOUT)
         await self.replicas.stop()
         await self._recorder.flush()
-        self._acks.pacer.send_waiting(Traffic.ACKS)
         with trio.move_on_after(LAST_ACKS_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._acks.drain)
-                nursery.start_soon(self.publisher.drain)
+                nursery.start_soon(self.publisher.connection.drain)
 
     def problems(self) -> Iterable[ServerProblem]:
         if self._progress.reason and self._progress.replicas:
             yield ServerProblem(StatusCondition.FILLING, str(self._progress))
-        pacers = (self.publisher.connection.pacer, self._acks.pacer)
-        yield from held_back_problems([backlog for pacer in pacers for backlog in pacer.held_back()])
+        yield from self.copier.report.problems()
+        yield from self._acks.problems()
 
     def add_metrics(self, metrics: MetricFamilies) -> None:
         self._metrics.add_to(metrics)
+        self.copier.report.add_metrics(metrics)
 
 
 def _configure_logs(services: ServiceRegistry) -> None:

@@ -43,6 +43,7 @@ class LinkToFollower(LinkToFollowerBase, PeerLink):
         PeerLink.__init__(self, messages, other, read_cycle)
         self.window = LinkWindow()
         LinkToFollowerBase.__init__(self, self.output, other.server_id, self.window.size, link_limits.QUANTUM)
+        self.sends_copied = other.knows_copy_positions
         self._mark = -math.inf
         self._follow_window()
         self._due.set()  # a new leader may need the first echo for its lease

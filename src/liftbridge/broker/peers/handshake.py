@@ -44,7 +44,7 @@ VERSION = 1
 """The version of the handshake and of the basic protocol. Other versions are refused. Backward-compatible
 additions increase `LEVEL` instead."""
 LEVEL = 3
-"""The protocol level that this server announces. From 3 on, `ServerIdentity.waits_for_minimum_level`."""
+"""The protocol level that this server announces. `ServerIdentity` tells what depends on it."""
 MIN_LEVEL = 2
 """The level of release 0.9.0. A server with a lower one can tell its identity, but gets no link."""
 _CREDIT = 8 << 20  # release 0.9.0 requires this field of a hello, although it does not use it

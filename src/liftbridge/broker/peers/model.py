@@ -38,6 +38,16 @@ class ServerIdentity:
         """Whether the server serves nothing below `FeatureLevel.MINIMUM`. Release 0.9.0 would serve."""
         return self.link_level >= 3
 
+    @property
+    def forwards_requests(self) -> bool:
+        """Whether its parts have the requests of clients instead of records, as those of 0.9.0 do."""
+        return self.link_level < 3
+
+    @property
+    def knows_copy_positions(self) -> bool:
+        """Whether the server can be told how far a partition is copied to NATS. Release 0.9.0 cannot."""
+        return self.link_level >= 3
+
 
 class AddressBook(Protocol):
     """The known addresses of other servers."""

@@ -53,6 +53,7 @@ _FAILURE_LOG_INTERVAL = 30.0
 # These failures mean that the wrong server responded. That is normal for some of a server's addresses, such
 # as `localhost` in a container.
 _WRONG_SERVER = (LinkRefusalReason.ITSELF, LinkRefusalReason.SERVER)
+_NAME_MISMATCH = (62, 64)  # the codes of OpenSSL for a host name and for an IP address
 _STATUS = {
     LinkRefusalReason.SECRET: Reason.UNAUTHENTICATED,
     LinkRefusalReason.CERTIFICATE: Reason.UNAUTHENTICATED,
@@ -386,7 +387,9 @@ class PeerLinkManager:
                 logger.debug("no link to server %s at %s:%d: %s", server_id, *address, error)
                 failures.append(error)
             except HandshakeError as error:
-                if len(addresses) == 1 or error.reason not in _WRONG_SERVER:
+                # A certificate need not name the further addresses, which are tried while a server is down.
+                is_unnamed = bool(failures) and getattr(error.__cause__, "verify_code", 0) in _NAME_MISMATCH
+                if len(addresses) == 1 or not (is_unnamed or error.reason in _WRONG_SERVER):
                     self._record_failure(server_id, error)
                 else:
                     logger.debug("server %s is not at %s:%d: %s", server_id, *address, error)

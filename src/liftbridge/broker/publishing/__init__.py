@@ -1,8 +1,8 @@
 """Delivers published messages to the leaders of their partitions, on this server or another one.
 
 A *lane* is this server's ordered path to one partition, and a *part* is a group of messages that it sends
-together. The messages never reach Python: `native/wire/lanes.pxi` sends them, and `part_receiver.pxi` stores
-them.
+together, in their stored form. The messages never reach Python: `native/wire/lanes.pxi` sends them, and
+`part_receiver.pxi` stores them.
 
 `handlers.py` builds the handlers of the publish RPCs: `inline.py` and `unary.py` for single requests, and
 `streaming.py` for streams of them. They share `calls.py`, and `waits.py` waits for whatever stops a call.

@@ -59,10 +59,10 @@ class TaskCall:
     def close(self) -> None:
         self._publisher.router.close(self.pipeline)
 
-    async def feed(self, frames: memoryview) -> memoryview:
+    def feed(self, frames: memoryview) -> memoryview:
         """Publish requests until one has to wait, and return the rest. Raises ValueError."""
         try:
-            return frames[await self._publisher.feed(self.pipeline, frames) :]
+            return frames[self._publisher.feed(self.pipeline, frames) :]
         finally:
             self.answers.set()  # send the error responses of refused requests
 
@@ -121,7 +121,7 @@ class ClientCalls:
 
         Raises ValueError if a request is invalid, and ServerStoppingError at shutdown.
         """
-        while frames and (frames := await call.feed(frames)):
+        while frames and (frames := call.feed(frames)):
             with self.until_stop():
                 await trio.lowlevel.checkpoint()
                 await wait()

@@ -1,12 +1,10 @@
-"""Keeps the parts of a lane from overtaking earlier messages that are still in NATS.
+"""Keeps the parts of a lane from overtaking messages that this server has published through NATS.
 
-Those are messages that this server has published there, and the copies from *twins*, which are partitions of
-other streams with an identical subject. Twins store each other's messages from these copies.
+A client that calls `PublishToSubject` without waiting for an ack, and then `Publish`, expects its messages in
+that order. The lane therefore sends only after its leader has received what NATS had for it.
 
-Invariants:
-- A lane that may be behind NATS sends only after its leader has received what NATS had for it.
-- The lanes of twins take turns, so that they store the messages of this server in the same order, which keeps
-  that of each call. A twin that is stuck is left behind after a second.
+Invariant: no part waits for NATS longer than `FLUSH_TIMEOUT`, because the lane also has the messages of other
+clients.
 
 Tests: tests/virtual/test_virtual_forwarded_publishes.py.
 """
@@ -14,7 +12,6 @@ Tests: tests/virtual/test_virtual_forwarded_publishes.py.
 from __future__ import annotations
 
 from contextlib import suppress
-from weakref import WeakValueDictionary
 
 import trio
 
@@ -26,8 +23,7 @@ from liftbridge.native._wire import PublishLane
 from liftbridge.net.nats.connection import NatsUnavailableError
 
 FLUSH_INGEST = PeerRequest("publish.flush", NOTHING, NOTHING)
-FLUSH_TIMEOUT = 5.0
-TURN_POLL_INTERVAL = 0.001
+FLUSH_TIMEOUT = 0.9
 
 
 class NatsFlusher:
@@ -36,22 +32,17 @@ class NatsFlusher:
     def __init__(self, services: ServiceRegistry) -> None:
         self._requests = services[ClusterService].cluster.requests
         self._publisher = services[PartitionService].publisher
-        self._turns = WeakValueDictionary[bytes, trio.StrictFIFOLock]()  # by subject
         nats_paths = services[ClusterService].nats_paths
         self._requests.serve(FLUSH_INGEST, lambda _: nats_paths.wait_received())
 
     async def flush(self, lane: PublishLane) -> None:
         """Let a lane send its next parts when it is safe."""
         try:
-            async with self._turns.setdefault(lane.subject, trio.StrictFIFOLock()):
-                while lane.is_twin_sending():  # noqa: ASYNC110 (an event would add work to every part)
-                    await trio.sleep(TURN_POLL_INTERVAL)
-                may_send = lane.begin_flush()
-            if not may_send:
-                await trio.sleep(TURN_POLL_INTERVAL)
-                return
-            with trio.move_on_after(FLUSH_TIMEOUT), suppress(NatsUnavailableError):
+            lane.release_behind_nats()
+            with trio.move_on_after(FLUSH_TIMEOUT) as waiting, suppress(NatsUnavailableError):
                 await self._publisher.published()
                 await self._requests.ask(lane.leader, FLUSH_INGEST, None)
+            if waiting.cancelled_caught:
+                lane.release_behind_nats()  # the parts that have come meanwhile would wait as long again
         finally:
             lane.end_flush()

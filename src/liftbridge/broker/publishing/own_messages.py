@@ -39,7 +39,7 @@ class OwnMessagePublisher:
         call.pipeline.is_internal = True
         frame = memoryview(message_frame(request.SerializeToString()))
         with closing(call):
-            while await call.feed(frame):
+            while call.feed(frame):
                 await self._waiter.wait(call, self)
             await call.wait_answered()
         if call.responses.failed:

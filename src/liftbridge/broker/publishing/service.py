@@ -35,8 +35,7 @@ class PublishService(BaseServerService):
         self.producers = ProducerLookup(state, partitions, cluster.requests, self.timeout)
 
     async def start(self) -> None:
-        interest = self._services[PartitionService].publisher.interest
-        self._lanes.budget = interest.budget = self._services[ConnectionService].rpc.budget
+        self._lanes.budget = self._services[ConnectionService].rpc.budget
         self.supervisor = LaneSupervisor(self._services, self.tasks)
         self.tasks.start_soon(retrying, "publish", self.supervisor.run)
 

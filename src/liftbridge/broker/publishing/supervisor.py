@@ -75,9 +75,7 @@ class LaneSupervisor(LaneSupervisorBase):
         lanes = self._lanes = self._publisher.router.lanes
         lanes.supervisor = self
         self._receiver = PartReceiver(self._publisher.routes, lanes, self._space)
-        self._transport = PartTransport(
-            lanes, self._receiver, cluster.peers, cluster.requests, tasks, self._on_change
-        )
+        self._transport = PartTransport(services, self._receiver, tasks, self._on_change)
         controller.subscribe(lambda *_: self._on_change(), self._on_change)
         self._on_change()
 
@@ -105,7 +103,6 @@ class LaneSupervisor(LaneSupervisorBase):
             if stream.name == ACTIVITY_STREAM and leader != self._own:
                 leader = ""  # a resent event could follow newer ones of the next leader
             lane.via_nats = bool(stream.group)
-            lane.twins = self._publisher.paths.twins(stream, lane.partition)
             lane.is_numbered = partition.replicas != (self._own,)
         writer = self._receiver if leader == self._own else self._link_writer(leader, stream)
         if leader != lane.leader:

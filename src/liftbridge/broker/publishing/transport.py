@@ -4,6 +4,8 @@ Frames use a dedicated link, so that they delay neither Raft nor replication. If
 are sent as requests, which can take a detour through a third server. Nothing here has to keep their order,
 because each part names its predecessor.
 
+Frames to and from a server of 0.9.0 are translated (`native/wire/old_frames.pxi`).
+
 Tests: tests/virtual/test_virtual_forwarded_publishes.py.
 """
 
@@ -15,15 +17,28 @@ from typing import NamedTuple
 
 import trio
 
-from liftbridge.broker.peers import PeerLinkManager, PublishLink
+from liftbridge.broker.cluster.service import ClusterService
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.peers import PublishLink
 from liftbridge.broker.publishing.compressed_frames import FrameCompression
 from liftbridge.broker.publishing.pacing import PROBE_FRAME, LinkPacer
-from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest, RequestRouter
-from liftbridge.native._wire import FrameWriter, LaneTable, PartReceiver, PublishLane
+from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest
+from liftbridge.broker.services import ServiceRegistry
+from liftbridge.native._wire import (
+    FrameWriter,
+    PartReceiver,
+    PublishLane,
+    parts_from_old,
+    parts_to_old,
+    results_from_old,
+    results_to_old,
+)
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.util.containment import retrying, run_contained
 from liftbridge.util.wakeup import Wakeup
 
-PUBLISH_PARTS = PeerRequest("publish.parts", BYTES, BYTES)
+PUBLISH_PARTS = PeerRequest("publish.records", BYTES, BYTES)
+PUBLISH_OLD_PARTS = PeerRequest("publish.parts", BYTES, BYTES)
 # A control link has room for 1,024 requests and 8 MiB, and heartbeats need some of it.
 MAX_REQUESTS = 256
 MAX_OPEN_BYTES = 4 << 20
@@ -48,26 +63,28 @@ class PartTransport:
 
     def __init__(
         self,
-        lanes: LaneTable,
+        services: ServiceRegistry,
         receiver: PartReceiver,
-        peers: PeerLinkManager,
-        requests: RequestRouter,
         tasks: trio.Nursery,
         on_change: Callable[[], None],
     ) -> None:
+        publisher = services[PartitionService].publisher
         self.writers: dict[str, LinkWriters] = {}
-        self._lanes = lanes
+        self._lanes = publisher.router.lanes
+        self._routes = publisher.routes
         self._receiver = receiver
-        self._peers = peers
-        self._requests = requests
+        self._state = services[ClusterService].controller.state
+        self._peers = services[ClusterService].cluster.peers
+        self._requests = services[ClusterService].cluster.requests
         self._tasks = tasks
         self._on_change = on_change
         self._dialing: dict[str, trio.CancelScope] = {}
         self._missed_since: dict[str, float] = {}  # when a lane first found no link to each server
         self._open_requests = 0
         self._open_bytes = 0
-        peers.accept_publishes(self._serve_link)
-        requests.serve(PUBLISH_PARTS, self._serve_request)
+        self._peers.accept_publishes(self._serve_link)
+        self._requests.serve(PUBLISH_PARTS, self._serve_request)
+        self._requests.serve(PUBLISH_OLD_PARTS, self._serve_old_request)
 
     def retry_without_link(self, lane: PublishLane, seconds: float) -> None:
         """Start opening a link to the leader of a stalled lane, and use requests if that takes long."""
@@ -102,15 +119,19 @@ class PartTransport:
         server = link.other.server_id
         self._missed_since.pop(server, None)
         compression = FrameCompression(link.output.add_message)
-        plain = FrameWriter(link.output.add_message, self._peers.read_cycle)
-        compressing = FrameWriter(compression.send_compressed, self._peers.read_cycle)
+        is_old = link.other.forwards_requests
+        plain, compressing = (
+            FrameWriter(_translating(parts_to_old, send) if is_old else send, self._peers.read_cycle)
+            for send in (link.output.add_message, compression.send_compressed)
+        )
         pacer = LinkPacer((plain, compressing), link.output)
 
         def handle(frame: bytes) -> None:
             if frame == PROBE_FRAME:
                 pacer.on_answer()
             else:
-                self._lanes.receive_results(compression.expand(frame))
+                frame = compression.expand(frame)
+                self._lanes.receive_results(results_from_old(frame) if is_old else frame)
 
         link.handle = handle
         writers = self.writers[server] = LinkWriters(plain, compressing, pacer)
@@ -125,25 +146,30 @@ class PartTransport:
 
     async def _serve_link(self, link: PublishLink) -> None:
         compression = FrameCompression(link.output.add_message)
-        results = FrameWriter(compression.send_results, self._peers.read_cycle)
+        is_old = link.other.forwards_requests
+        send = _translating(results_to_old, compression.send_results) if is_old else compression.send_results
+        results = FrameWriter(send, self._peers.read_cycle)
 
         def handle(frame: bytes) -> None:
             if frame == PROBE_FRAME:
                 link.output.add_message(PROBE_FRAME)
             else:
-                self._receiver.receive(compression.expand(frame), results)
+                frame = compression.expand(frame)
+                self._receiver.receive(parts_from_old(frame, self._routes) if is_old else frame, results)
 
         link.handle = handle
         await trio.sleep_forever()
 
     async def _ask(self, server: str, lane: PublishLane, frame: bytes, seconds: float) -> None:
+        is_old = not self._state.in_effect(FeatureLevel.STORED_PARTS)  # no handshake has told its release
+        request, parts = (PUBLISH_OLD_PARTS, parts_to_old(frame)) if is_old else (PUBLISH_PARTS, frame)
         try:
-            results = await self._requests.ask(server, PUBLISH_PARTS, frame, seconds)
+            results = await self._requests.ask(server, request, parts, seconds)
         finally:
             self._open_requests -= 1
             self._open_bytes -= len(frame)
         if not isinstance(results, NoResponse):
-            self._lanes.receive_results(results)
+            self._lanes.receive_results(results_from_old(results) if is_old else results)
         elif lane.leader == server:
             lane.rewind(f"the leader {server} has not answered: {results}")
 
@@ -160,3 +186,12 @@ class PartTransport:
         while len(results) < count:
             await arrived.wait()
         return b"".join(results)
+
+    async def _serve_old_request(self, frame: bytes) -> bytes:
+        return results_to_old(await self._serve_request(parts_from_old(frame, self._routes)))
+
+
+def _translating(
+    translate: Callable[[bytes], bytes], send: Callable[[bytes], object]
+) -> Callable[[bytes], object]:
+    return lambda frame: send(translate(frame))

@@ -32,7 +32,6 @@ from liftbridge.native._wire import (
     PublishCallKind,
     QuotaExceeded,
 )
-from liftbridge.net.nats.backlog import Traffic
 from liftbridge.net.nats.subscriber import NatsPermissionError
 from liftbridge.net.rpc import CallContext, EncodedGrpcMessages, RpcFailedError, RpcRequest, rpc_error
 from liftbridge.proto import api_pb2
@@ -140,11 +139,8 @@ class UnaryPublishHandler:
         """
         pipeline = call.pipeline
         pipeline.silent = not request.context.has_deadline and pipeline.kind is _UNARY
-        paced_as = ""
         if subject:
-            paths = self._publisher.paths
-            paced_as = next(iter(paths.recorders(subject)), "")
-            pipeline.use_subject(subject.encode(), paths.plain_recorders(subject), paced_as)
+            pipeline.use_subject(subject.encode(), self._publisher.paths.plain_recorders(subject))
         with ExitStack() as cleanup:
             cleanup.callback(call.close)
             wait = partial(self._wait, call, message, request, cleanup)
@@ -158,9 +154,6 @@ class UnaryPublishHandler:
                 self._publisher.paths.mark_in_nats(subject)
                 if pipeline.published:
                     self._count_for_recorders(request.context, subject, message.ByteSize())
-                    # The client's next message may take the turn of another stream, and still be recorded
-                    # by one that records this message.
-                    await self._publisher.connection.pacer.wait_written(Traffic.MESSAGES, [paced_as])
             await call.wait_answered()
         if call.responses.failed:
             raise self.status_of(pipeline, call.responses.take_answers(), message.stream)

@@ -28,7 +28,6 @@ from liftbridge.native._wire import (
     ProducerUnplaced,
     WindowFull,
 )
-from liftbridge.net.nats.backlog import Traffic
 from liftbridge.protocol.error_texts import with_advice
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
@@ -71,11 +70,10 @@ class PublishWaiter:
                 await self._partitions.publisher.connection.payload_limit.refresh()
                 wait.resume()
             case LaneNotEmpty():
-                await wait_finished(wait.parts)
+                await wait_finished([wait.part])
                 wait.resume()
             case NatsBacklog():
-                pacer = self._partitions.publisher.connection.pacer
-                await pacer.wait_backlog_sent(Traffic.MESSAGES, wait.paced_as)
+                await self._partitions.publisher.connection.wait_room()
                 wait.resume()
 
     async def wait_or_fail(self, call: TaskCall, connection: object) -> None:

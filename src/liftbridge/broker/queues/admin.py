@@ -162,11 +162,12 @@ class QueueAdmin:
         if partition.replica_log.bounds is None:
             text = f"{partition} is paused, and was not open since its server started; a worker resumes it"
             raise rpc_error(Reason.PARTITION_PAUSED, text)
-        answer = pb.QueueDescription(**vars(state.settings) if state else {})
-        shown_jobs = open_jobs(state) if state else []
-        answer.partitions.append(
-            await describe(state or QueueState(), partition, queue.limit if queue else "")
-        )
+        described = state or QueueState()
+        if queue is None:
+            described.declared = partition.stream.queue_settings(request.name.group)
+        answer = pb.QueueDescription(**vars(state.retries) if state else {})
+        shown_jobs = open_jobs(described)
+        answer.partitions.append(await describe(described, partition, queue.limit if queue else ""))
         answer.partitions[0].open_jobs.extend(shown_jobs)
         return answer
 

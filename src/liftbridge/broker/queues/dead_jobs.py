@@ -122,6 +122,7 @@ class DeadJobManager:
             if letters:
                 since = core.since(letters)
                 request = pb.LettersRequest(queue=self._id, since=since, letters=letters.values())
+                request.more = len(dying) > len(letters) + len(removed)
                 until = (await self._dead_letters.ask(stream, request)).next
             core.buried(list(letters), removed, until)
             del dying[: len(letters) + len(removed)]

@@ -6,7 +6,8 @@ used, but a default retention limit is overridden if dead letters would expire b
 
 A queue's leader can die after storing a dead letter but before recording that in the queue's state. Each
 pending job therefore records the lowest offset at which its dead letter may already exist. The leader of the
-dead-letter stream searches from that offset before it appends.
+dead-letter stream searches from that offset before it appends. While a queue stores a large backlog, that
+leader remembers what it has found, so that it reads each dead letter only once.
 
 Tests: tests/system/server/test_server_queues.py, tests/virtual/test_virtual_consumers.py.
 """
@@ -15,9 +16,9 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncGenerator, Collection, Container, Sequence
+from collections.abc import AsyncGenerator, Collection, Container
 from contextlib import aclosing
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 import trio
 
@@ -48,6 +49,7 @@ from liftbridge.protocol.reasons import Reason
 LETTERS = PeerRequest("queues.letters", pb.LettersRequest, or_status(pb.LettersAnswer))
 # The size limit for the dead letters in one request or response. A single dead letter may exceed it.
 MAX_BYTES = 1 << 20
+_MAX_SEARCHES = 256
 # Edits of these settings of a stream also apply to its dead letters.
 _DURABILITY_SETTINGS = ("durability", "min_isr", "sync_policy")
 
@@ -150,6 +152,15 @@ async def follow_durability(controller: MetadataController, name: str, edited: C
         await controller.change(edit)
 
 
+@dataclass
+class _Search:
+    """The dead letters of a queue from `first` up to `end`, as the offset of the latest one of each job."""
+
+    first: int
+    end: int
+    found: dict[int, int] = field(default_factory=dict)
+
+
 class DeadLetterStore:
     """Access to the dead-letter streams of all queues. Methods raise RpcFailedError and MetadataError."""
 
@@ -160,6 +171,7 @@ class DeadLetterStore:
         # republishes is not mistaken for a real dead letter.
         self._subject = f"{leaders.controller.namespace}.dead".encode()
         self._locks: dict[bytes, trio.Lock] = {}
+        self._searches: dict[tuple[bytes, int, str], _Search] = {}  # by stream, leader epoch and queue
         leaders.serve(LETTERS, self._answer)
 
     async def find_stream(self, of: StreamRecord) -> StreamRecord | None:
@@ -167,11 +179,12 @@ class DeadLetterStore:
         await self._leaders.refresh()
         return self._leaders.state.streams.get(of.name + DEAD_LETTER_SUFFIX)
 
-    async def create_stream(self, of: StreamRecord) -> StreamRecord:
+    async def create_stream(self, of: StreamRecord, *, for_clients: bool = False) -> StreamRecord:
         """Return the dead-letter stream of a stream, creating it with the same durability if necessary.
 
         Like any new stream, it begins with the servers that there are, and the controller adds the missing
-        replicas later. Raises MetadataError, with UNAVAILABLE while too few servers remain.
+        replicas later. Raises MetadataError, with UNAVAILABLE while too few servers remain. `for_clients`
+        adds what letters need that a client publishes: deduplication, and no copies on NATS.
         """
         controller = self._leaders.controller
         name = of.name + DEAD_LETTER_SUFFIX
@@ -192,6 +205,10 @@ class DeadLetterStore:
                     min_isr=of.settings.min_isr,
                     sync_policy=of.settings.sync_policy,
                     compression=of.settings.compression,
+                    dedup_window_ms=controller.catalog.stored_defaults.dedup_window_ms
+                    if for_clients
+                    else None,
+                    nats_copies=False if for_clients else None,
                     **_longer_retention(self._config, of, inheriting),  # type: ignore[arg-type]
                 ),
             )
@@ -266,27 +283,45 @@ class DeadLetterStore:
         lock = self._locks.setdefault(request.stream_id, trio.Lock())
         try:
             async with lock:
-                end = await committed(partition, leader_role)
-                stored = {
-                    _origin(letter) async for letter in self._scan(partition, request, request.since, end)
-                }
-                self._append_missing(partition, leader_role, request.letters, stored)
+                found = await self._search(partition, request, await committed(partition, leader_role))
+                self._append_missing(partition, leader_role, request, found)
                 return pb.LettersAnswer(next=await committed(partition, leader_role))
         finally:
             if not lock.locked():
                 self._locks.pop(request.stream_id, None)
 
+    async def _search(
+        self, partition: PartitionReplica, request: pb.LettersRequest, end: int
+    ) -> dict[int, int]:
+        """Return the offset of each job's latest dead letter, for those from `request.since` on at least."""
+        key = request.stream_id, partition.metadata.leader_epoch, request.queue
+        search = self._searches.pop(key, None)
+        if search is None or not search.first <= request.since <= search.end:
+            search = _Search(request.since, request.since)
+        async for letter in self._scan(partition, request, search.end, end):
+            search.found[_origin(letter)] = letter.offset
+        search.end = max(search.end, end)
+        if request.more:
+            self._searches[key] = search
+            if len(self._searches) > _MAX_SEARCHES:  # the leaders of some queues may have died
+                del self._searches[next(iter(self._searches))]
+        return search.found
+
     def _append_missing(
-        self, partition: PartitionReplica, leader_role: LeaderRole, letters: Sequence[bytes], stored: set[int]
+        self,
+        partition: PartitionReplica,
+        leader_role: LeaderRole,
+        request: pb.LettersRequest,
+        found: dict[int, int],
     ) -> None:
         builder = BatchBuilder()
         now = time.time_ns()
-        new = list(map(api_pb2.Message.FromString, letters))
+        new = list(map(api_pb2.Message.FromString, request.letters))
         # The queue may have read a job just before its erasure. Nothing may wait between here and the append.
         if of := self._leaders.state.streams.get(partition.stream.name.removesuffix(DEAD_LETTER_SUFFIX)):
             new = without_erased_jobs(of, new)
         for letter in new:
-            if _origin(letter) not in stored:
+            if found.get(_origin(letter), -1) < max(request.since, partition.metadata.purged):
                 builder.add_record(
                     key=letter.key or None,
                     value=letter.value,

@@ -35,7 +35,7 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.model import PartitionRecord, is_unfinished
 from liftbridge.core.metadata.operations import DeleteStreamOperation
-from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
+from liftbridge.core.metadata.stream_operations import EditQueueOperation, EraseMessagesOperation
 from liftbridge.core.metadata.validation import CURSORS_STREAM, MAX_NAME_LENGTH, RESERVED_NAMES, shown
 from liftbridge.core.queues.core import QueueStateMachine
 from liftbridge.core.queues.delays import SECOND
@@ -147,6 +147,7 @@ class QueueManager:
             raise _stopping()
         if leader_role.ended or partition.state is not ReplicaState.LEADING:
             raise deposed(partition)
+        state.declared = self.leaders.state.stream(key[0]).queue_settings(key[2])
         core = QueueStateMachine(state, self.max_open, partition.replica_log.high_watermark + 1, now())
         log = partition.log
         if HEAD not in answer.parts:
@@ -155,6 +156,7 @@ class QueueManager:
         elif core.check_log(log.epochs, log.next_offset):
             text = "%s has lost messages that queue %s had read; the queue continues at offset %d"
             logger.warning(text, partition, shown(key[2]), state.next)
+        core.declare(state.declared)
         queue = self._running[key] = RunningQueue(partition, leader_role, fence, core, self._services)
         self._in_paused.pop(key, None)
         self._tasks.start_soon(run_contained, "queue", partial(self._run, key, queue), _subject(key))
@@ -220,13 +222,30 @@ class QueueManager:
             return
         if isinstance(operation, DeleteStreamOperation):
             self._tasks.start_soon(retrying, "queue", partial(self._remove_deleted, operation.name))
+        elif isinstance(operation, EditQueueOperation):
+            for partition in self.leaders.replicas.of_stream(operation.name):
+                self._declare((operation.name, partition.metadata.id, operation.group))
         elif isinstance(operation, EraseMessagesOperation) and operation.name != CURSORS_STREAM:
             number = self.store.partition_of(operation.name)
             if self.store.cursors().partitions[number].leader == self.leaders.controller.broker:
                 self._tasks.start_soon(retrying, "erasure", partial(self.store.erase_old_reasons, number))
 
+    def _declare(self, key: QueueKey) -> None:
+        """Pass the settings in the metadata to a queue, if it is running here."""
+        queue = self._running.get(key)
+        stream = self.leaders.state.streams.get(key[0])
+        if queue is None or not queue.runs or stream is None:
+            return
+        with contained("queue", _subject(key)):
+            if queue.core.declare(stream.queue_settings(key[2])):
+                queue.step()
+                return
+        queue.end(rpc_error(Reason.UNAVAILABLE, f"the settings of {queue} have changed; call again"))
+
     def _on_snapshot(self) -> None:
-        """Catch up on erasures. The next listing removes the queues of deleted streams."""
+        """Catch up on settings and erasures. The next listing removes the queues of deleted streams."""
+        for key in list(self._running):
+            self._declare(key)
         cursors = self.leaders.state.streams.get(CURSORS_STREAM)
         for metadata in () if cursors is None or self._stopping else cursors.partitions:
             if metadata.leader == self.leaders.controller.broker:

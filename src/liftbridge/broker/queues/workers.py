@@ -8,7 +8,6 @@ Tests: tests/system/server/test_server_queues.py.
 
 from __future__ import annotations
 
-import unicodedata
 from collections.abc import AsyncIterator
 from functools import partial
 
@@ -25,9 +24,9 @@ from liftbridge.core.metadata.validation import shown
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcFailedError, RpcRequest, rpc_error
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
+from liftbridge.protocol.queue_settings import MAX_DELIVER, MAX_GROUP_BYTES, is_name
 from liftbridge.protocol.reasons import Reason
 
-MAX_GROUP_BYTES = 255
 MAX_WORKER_BYTES = 128
 MAX_CREDIT = 10_000
 # The maximum length of each list of jobs in a request. It also bounds the queued notifications about jobs
@@ -35,7 +34,6 @@ MAX_CREDIT = 10_000
 MAX_OFFSETS = 50_000
 MIN_LEASE_MS = 1000
 MAX_LEASE_MS = 3_600_000
-MAX_DELIVER = 1_000_000
 MAX_AFTER_MS = 10 * 366 * 86_400_000
 FIRST_REQUEST_TIMEOUT = 60.0
 
@@ -90,8 +88,8 @@ class WorkerHandler:
         opened = pb.Opened(
             lease_ms=call.worker.lease_ms,
             reserve_ms=call.worker.reserve_ms,
-            max_deliver=queue.core.state.settings.max_deliver,
-            ordered=queue.core.state.ordered,
+            max_deliver=queue.core.state.retries.max_deliver,
+            ordered=queue.core.state.keeps_order,
         )
         sender = WorkResponseSender(call, request, opened, self._quotas.reader(request))
         queue.attach(sender)
@@ -196,7 +194,7 @@ def _check_worker(request: pb.Open | pb.ExtendRequest) -> None:
         ("group", request.group, MAX_GROUP_BYTES),
         ("worker", request.worker, MAX_WORKER_BYTES),
     ):
-        if not 0 < len(text.encode()) <= most or any(unicodedata.category(each) == "Cc" for each in text):
+        if not is_name(text, most):
             raise _invalid(
                 f"the {name} is {shown(text)}; it needs 1 to {most} bytes, and no control characters"
             )

@@ -1,1 +1,1 @@
-"""Replication of partitions between brokers, and messages that are held while the leader changes."""
+"""Replication of partitions between brokers, and the repair of damaged logs."""

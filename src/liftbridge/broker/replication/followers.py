@@ -76,6 +76,8 @@ class BatchSender(BatchSenderBase):
         window: the batches of those partitions that were sent, but not yet confirmed by the follower.
     """
 
+    __slots__ = ("_rests_until", "_woken", "early_fetches")
+
     link: LinkToFollower
     window: CatchUpWindow
     _led: LedPartitionRegistry

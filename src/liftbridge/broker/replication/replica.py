@@ -28,7 +28,7 @@ class ReplicaRole(Protocol):
         """Whether any publisher's acks are pending, that is, not sent yet."""
 
     @property
-    def commit_replicated(self) -> Callable[[], None]:
+    def commit_replicated(self) -> Callable[[], object]:
         """Called on a leader when the high watermark may have advanced, or acks may have become sendable."""
 
     def truncated(self) -> None:
@@ -42,7 +42,7 @@ class ReplicaRole(Protocol):
 
 
 class NatsIntake(Protocol):
-    """Callbacks for a follower's progress. They run only if `standby` is set (`replica/nats_intake.py`)."""
+    """Callbacks for a follower's progress. They run only if `standby` is set (`intake/nats_intake.py`)."""
 
     @property
     def standby(self) -> object: ...
@@ -60,6 +60,7 @@ class ReplicaLog(Protocol):
     stream: StreamRecord
     metadata: PartitionRecord
     high_watermark: int
+    copied: int
     erasures_before: int
     last_transfer: tuple[int, int]
 
@@ -78,6 +79,9 @@ class ReplicaLog(Protocol):
 
     def advance(self, high_watermark: int) -> object:
         """Raise the high watermark, and serve the readers that wait for it."""
+
+    def set_copied(self, offset: int) -> None:
+        """Record the offset below which NATS is owed no copies."""
 
     def request_sync(self, log: LogBase) -> None:
         """Request a sync of `log` as the sync policy requires."""

@@ -1,4 +1,4 @@
-"""The service that copies messages between servers: to followers, to the next leader, and to damaged logs.
+"""The service that copies messages between servers: to followers, and to damaged logs.
 
 It starts before the partitions, which register their replicas with it.
 
@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.replication.producer_transfer import SAVED_PRODUCERS, answer_producers, ask_producers
 from liftbridge.broker.replication.range_comparison import ReplicaRangeComparator, Spend
 from liftbridge.broker.replication.range_transfer import READ_RANGE, LogRepairRequestHandler
@@ -30,11 +28,10 @@ from liftbridge.util.prometheus import MetricFamilies
 
 
 class ReplicationService(BaseServerService):
-    """The service that owns the replicator, held messages, log repair and stalled-leader detection."""
+    """The service that owns the replicator, log repair and stalled-leader detection."""
 
     def __init__(self, services: ServiceRegistry) -> None:
         config = services.config.clustering
-        connections = services[ConnectionService]
         cluster_service = services[ClusterService]
         cluster = cluster_service.cluster
         self._cluster_service = cluster_service
@@ -48,14 +45,6 @@ class ReplicationService(BaseServerService):
             max_unlinked=cluster.timeouts.broken_link,
             max_idle=config.replica_max_idle_wait / 1e9,
             fill_rate=config.replica_fill_max_rate,
-        )
-        self.held_messages = HeldMessageBuffer(
-            cluster_service.controller,
-            connections.streams,
-            connections.acks,
-            cluster.requests,
-            cluster.timeouts,
-            cluster_service.nats_paths.is_routed_to,
         )
         self.repairer = DamagedLogRepairer(cluster.requests, cluster_service.controller)
         self.stalled_leaders = StalledLeaderDetector(
@@ -74,7 +63,6 @@ class ReplicationService(BaseServerService):
     async def start(self) -> None:
         await self.tasks.start(self.repairer.run)
         await self.tasks.start(self.replicator.run)
-        self.tasks.start_soon(retrying, "handover", self.held_messages.run)
         self.tasks.start_soon(retrying, "replication", self.stalled_leaders.run)
 
     def _eligible(self) -> set[PartitionKey] | None:

@@ -53,6 +53,7 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.stream_info.describer import StreamDescriber
 from liftbridge.broker.stream_info.settings import requested_settings
 from liftbridge.broker.stream_info.warnings import warn_about_overlap
+from liftbridge.core.metadata.features import check_in_effect
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import (
     StreamRecord,
@@ -67,6 +68,7 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, 
 from liftbridge.log import LogError
 from liftbridge.net.rpc import CallContext, RpcFailedError, rpc_error
 from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
+from liftbridge.protocol.feature_levels import FeatureLevel
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
@@ -109,8 +111,6 @@ class RestoreHandler:
         self._stores = stores
         self._describer = describer
         self._moving_start: set[PartitionReplica] = set()  # their logs take no messages yet
-        # Streams that were placed concurrently would all get the same leaders.
-        self._placement_lock = trio.Lock()
 
     # -- exporting ---------------------------------------------------------------------------------------
 
@@ -168,6 +168,9 @@ class RestoreHandler:
             )
         await self._controller.refresh()
         self._check(definition)
+        if description.queues:
+            state = self._controller.state
+            check_in_effect(FeatureLevel.QUEUE_SETTINGS, state.feature_level, state.brokers.values())
         has_consumers = request.has_cursors or request.has_queues
         if has_consumers and CURSORS_STREAM not in self._controller.state.streams:
             raise MetadataError(
@@ -236,18 +239,17 @@ class RestoreHandler:
             _logger.info("stream %s, whose restore has not ended, is replaced", shown(request.name))
             await self._delete(existing)
         for stream_id in ids:
-            async with self._placement_lock:
-                stream = await self._controller.catalog.create_stream(
-                    name=request.name,
-                    subject=subjects[0],
-                    more_subjects=subjects[1:],
-                    group=request.group,
-                    replication_factor=request.replicationFactor,
-                    partitions=request.partitions,
-                    settings=settings,
-                    stream_id=stream_id,
-                    is_copy=True,
-                )
+            stream = await self._controller.catalog.create_stream(
+                name=request.name,
+                subject=subjects[0],
+                more_subjects=subjects[1:],
+                group=request.group,
+                replication_factor=request.replicationFactor,
+                partitions=request.partitions,
+                settings=settings,
+                stream_id=stream_id,
+                is_copy=True,
+            )
             if await self._close_while_empty(stream, replaceable=bool(restore_id)):
                 return stream
             await self._delete(stream)

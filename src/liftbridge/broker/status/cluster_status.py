@@ -84,6 +84,7 @@ async def describe_cluster(
         feature_level=min((broker.feature_level for broker in brokers), default=0),
         failing=sum(each.failing for each in health.values()),
         upgrade=upgrade_status,
+        stores_access=not state.access.is_empty,
         stuck_groups=[stuck for each in health.values() for stuck in each.stuck_groups],
     )
     held: Counter[str] = Counter()

@@ -14,6 +14,7 @@ from liftbridge.broker.authz.recording import RecordingPermission
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.admin import QueueAdmin
+from liftbridge.broker.queues.dead_letters import DeadLetterStore
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.stream_admin.subject_check import SubjectCheck
 from liftbridge.broker.stream_info.warnings import warn_about_overlap, warn_about_retention
@@ -22,10 +23,11 @@ from liftbridge.core.metadata.model import StreamRecord, settings_of_request, su
 from liftbridge.core.metadata.operations import AddPartitionsOperation
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_subjects import unplaced_partitions, unplaced_stream
-from liftbridge.core.metadata.validation import check_add_partitions, shown
+from liftbridge.core.metadata.validation import MAX_NAME_LENGTH, check_add_partitions, shown
 from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
 
 # How long a call waits for the leaders of new partitions to subscribe to NATS.
@@ -37,12 +39,13 @@ logger = logging.getLogger("liftbridge")
 class StreamCreator:
     """The handler of `CreateStream` and `AddPartitions`. It raises RpcFailedError and MetadataError."""
 
-    def __init__(self, services: ServiceRegistry, queues: QueueAdmin) -> None:
+    def __init__(self, services: ServiceRegistry, queues: QueueAdmin, letters: DeadLetterStore) -> None:
         self._config = services.config
         self._controller = services[ClusterService].controller
         self._replicas = services[PartitionService].replicas
         self._readiness = services[PartitionService].readiness
         self._queues = queues
+        self._letters = letters
         self._subjects = SubjectCheck(services)
 
     async def create(
@@ -52,6 +55,8 @@ class StreamCreator:
             await self._controller.refresh()
             self._controller.state.check_name_is_free(request.name)  # an existing stream needs no room
             raise rpc_error(Reason.RESOURCE_EXHAUSTED, lack)
+        if permission.is_only_for_letters(request):
+            return await self._create_for_letters(request.name)
         await self._check_subjects(request, permission)
         subject, *more_subjects = subjects_of_request(request)
         settings = settings_of_request(request)
@@ -75,6 +80,21 @@ class StreamCreator:
         with trio.move_on_after(LEADER_TIMEOUT):
             warnings += await self._readiness.wait(stream)
         return api_pb2.CreateStreamResponse(warnings=warnings, replicated=stream.settings.is_replicated)
+
+    async def _create_for_letters(self, name: str) -> api_pb2.CreateStreamResponse:
+        await self._controller.refresh()
+        state = self._controller.state
+        state.check_name_is_free(name)
+        # Without the second limit, a reader could create a long chain of streams.
+        if len(name) > MAX_NAME_LENGTH or name.endswith(3 * DEAD_LETTER_SUFFIX):
+            raise invalid(f"the name of the dead-letter stream {shown(name)} would be too long")
+        source = state.stream(name.removesuffix(DEAD_LETTER_SUFFIX))
+        refuse_mirror(source, "its dead letters come from its source")
+        stream = await self._letters.create_stream(source, for_clients=True)
+        response = api_pb2.CreateStreamResponse(replicated=stream.settings.is_replicated)
+        with trio.move_on_after(LEADER_TIMEOUT):
+            response.warnings.extend(await self._readiness.wait(stream))
+        return response
 
     async def _check_subjects(
         self, request: api_pb2.CreateStreamRequest, permission: RecordingPermission

@@ -1,4 +1,4 @@
-"""Edits the settings and subjects of a stream. An operator can call any server.
+"""Edits the settings and subjects of a stream, and the settings of its queues, on any server.
 
 Tests: tests/system/server/test_server_stream_changes.py.
 """
@@ -30,15 +30,19 @@ from liftbridge.broker.stream_info.warnings import (
     warn_about_retention,
 )
 from liftbridge.core.metadata import durability
-from liftbridge.core.metadata.model import StreamRecord, StreamSettings
+from liftbridge.core.metadata.mirrors import refuse_mirror
+from liftbridge.core.metadata.model import OWN_SUBJECTS, StreamRecord, StreamSettings
 from liftbridge.core.metadata.operation_format import decode_stream_id
+from liftbridge.core.metadata.queue_edits import check_queue_edit, with_queue_edit
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_changes import edited
-from liftbridge.core.metadata.stream_operations import EditStreamOperation
+from liftbridge.core.metadata.stream_operations import EditQueueOperation, EditStreamOperation
 from liftbridge.core.metadata.validation import check_edit_stream, check_more_subjects
 from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.queue_settings import QueueSettings
 from liftbridge.protocol.reasons import Reason
+from liftbridge.protocol.stream_settings import FIELDS
 
 # Why retention cannot free a full disk; empty if nothing prevents it.
 TRY_RETENTION = PeerRequest("streams.try_retention", internal_pb2.AwaitPartitions, TEXT)
@@ -63,7 +67,7 @@ def requested_changes(
 
 
 class StreamEditor:
-    """The handler of `EditStream`. It raises MetadataError, with the code INTERNAL without a controller."""
+    """The handler of `EditStream` and `EditQueue`. It raises MetadataError, INTERNAL without a controller."""
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._config = services.config
@@ -87,9 +91,11 @@ class StreamEditor:
         added = tuple(request.add_subjects)
         removed = tuple(request.remove_subjects)
         settings, reset = requested_changes(self._controller.catalog.stored_defaults, request)
+        seen: list[StreamRecord] = []
 
         def operation(state: ClusterState) -> EditStreamOperation:
             stream = state.stream(request.stream)
+            seen.append(stream)
             check_edit_stream(stream, settings, reset, added, removed)
             durability.check_edit(stream, settings)
             check_keying(stream, settings, reset)
@@ -134,7 +140,47 @@ class StreamEditor:
             for name in (*settings.given(), *reset)
         ):
             warnings += warn_about_retention(self._config, stream)
-        return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
+        unchanged = self._unchanged(seen[-1], stream, [*settings.given(), *reset])
+        return cluster_pb2.EditStreamResponse(
+            settings=in_effect, subjects=stream.subjects, warnings=warnings, unchanged=unchanged
+        )
+
+    def _unchanged(self, before: StreamRecord, after: StreamRecord, fields: list[str]) -> list[str]:
+        """Return the names of those settings, and `subjects`, whose value and origin an edit has kept."""
+
+        def values(stream: StreamRecord) -> dict[str, object]:
+            found = settings_in_effect(stream, partition_settings(self._config, stream))
+            followed = stream.mirror and stream.mirror.followed
+            of_settings: dict[str, object] = {
+                FIELDS[field].name: (
+                    getattr(found, FIELDS[field].name),
+                    field in followed.own if followed else FIELDS[field].name in found.own,
+                    stream.replication_factor if field == "durability" else None,
+                )
+                for field in fields
+            }
+            return of_settings | {OWN_SUBJECTS: stream.subjects}
+
+        old = values(before)
+        return [name for name, value in values(after).items() if value == old[name]]
+
+    async def edit_queue(self, request: cluster_pb2.EditQueueRequest) -> cluster_pb2.EditQueueResponse:
+        """Change the settings of a queue, and wait until the other servers know them."""
+        settings = QueueSettings.of_message(request.settings)
+
+        def operation(state: ClusterState) -> EditQueueOperation | None:
+            stream = state.stream(request.stream)
+            refuse_mirror(stream, "its queues have the settings of its source")
+            edit = EditQueueOperation(
+                stream.name, stream.stream_id, request.settings.group, settings, tuple(request.reset)
+            )
+            check_queue_edit(stream, edit)
+            return None if with_queue_edit(stream, edit).queues == stream.queues else edit
+
+        stream = await self._controller.change(operation)
+        if isinstance(stream, StreamRecord):
+            await self._wait_applied(stream)
+        return cluster_pb2.EditQueueResponse(changed=stream is not None)
 
     async def _check_subjects(
         self, edit: Callable[[ClusterState], EditStreamOperation], permission: RecordingPermission

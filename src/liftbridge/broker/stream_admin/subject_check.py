@@ -2,7 +2,7 @@
 
 The check subscribes for one round trip. It assumes that all servers of a cluster have the same permissions. A
 permission that is revoked later, and anything that NATS does not answer now, remains a problem that the
-partition reports (`partitions/replica/subscribing.py`).
+partition reports (`partitions/intake/subscribing.py`).
 
 Invariant: the check takes no message away from a stream.
 
@@ -18,8 +18,8 @@ import trio
 
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.partitions.intake.subscribing import unneeded_subjects
 from liftbridge.broker.partitions.nats.plain_subjects import plain_route, private_subject
-from liftbridge.broker.partitions.replica.subscribing import unneeded_subjects
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.stream_subjects import check_subjects

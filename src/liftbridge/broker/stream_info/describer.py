@@ -41,6 +41,7 @@ class StreamDescriber:
         self, request: cluster_pb2.DescribeStreamsRequest
     ) -> cluster_pb2.DescribeStreamsResponse:
         """Describe the partitions of the requested streams by querying all their leaders."""
+        request.streams[:] = list(dict.fromkeys(request.streams))
         response = cluster_pb2.DescribeStreamsResponse()
         answers, silent = await ask_members(self._cluster, DESCRIBE, request)
         for each in answers.values():

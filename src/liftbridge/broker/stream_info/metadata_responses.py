@@ -107,8 +107,9 @@ class MetadataResponseBuilder:
                 return EncodedGrpcMessages(everything)
             parts: list[bytes | memoryview] = [memoryview(everything)[PREFIX_SIZE:]]
         else:
-            parts = [self._describe_brokers(own, network), *await self._describe_streams(request.streams)]
-        return EncodedGrpcMessages(_framed([*parts, self._describe_groups(request.groups)]))
+            names = list(dict.fromkeys(request.streams))  # a repeated name must not multiply the response
+            parts = [self._describe_brokers(own, network), *await self._describe_streams(names)]
+        return EncodedGrpcMessages(_framed([*parts, self._describe_groups(dict.fromkeys(request.groups))]))
 
     def _address_for(self, dialled: Address | None) -> Address:
         """Return the address under which this server is advertised to a client.

@@ -66,7 +66,7 @@ class MemberReader(NonblockingResponseSender, Protocol):
     """
 
     @property
-    def deferred_readers(self) -> DeferredReaders:
+    def deferred_readers(self) -> DeferredReaders | None:
         """The readers that wait for room in the member's window."""
 
     async def read_local(self, headers: Metadata, batches: AsyncIterator[EncodedGrpcMessages], /) -> None:
@@ -187,7 +187,7 @@ class SubscriptionHandler:
         ):
             # The client may have published without waiting for acks. Let those messages arrive before
             # checking the offset.
-            await self._replicas.wait_received([message.stream])
+            await self._replicas.wait_received()
         await confirm_leader(partition, established=message.reverse)
 
     def _check_reader(

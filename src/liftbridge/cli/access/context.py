@@ -9,13 +9,14 @@ from dataclasses import asdict, replace
 from pathlib import Path
 
 from liftbridge.admin import context_file
-from liftbridge.admin.connection import DEFAULT_SERVER, DEFAULT_TIMEOUT, ENV_PREFIX, from_flags
+from liftbridge.admin.connection import DEFAULT_TIMEOUT, from_flags
 from liftbridge.admin.context_file import ConnectionContext, SavedConnectionContexts
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import CommandParser
 from liftbridge.cli.common.session import add_connection_settings, add_json, completes, run_local
+from liftbridge.protocol.client_variables import DEFAULT_SERVER, ENV_PREFIX
 
 ContextAction = Callable[[argparse.Namespace, Path | None, SavedConnectionContexts, CommandOutput], None]
 

@@ -31,7 +31,8 @@ def parser() -> argparse.ArgumentParser:
     )
     for name in ("model", "policy"):
         text = f"the servers' tls.client.authz.{name} file"
-        completes(top.add_argument(f"--{name}", type=Path, required=True, metavar="FILE", help=text), "file")
+        flag = top.add_argument(f"--{name}", type=Path, required=name == "policy", metavar="FILE", help=text)
+        completes(flag, "file")
     add_connection(top)
     top.set_defaults(run=lambda options: run(options, _print_rules, short=True))
     return top
@@ -75,7 +76,7 @@ async def _print_rules(options: argparse.Namespace, client: lc.Client, output: C
         )
 
 
-def _read(model: Path, policy: Path) -> MissingRules:
+def _read(model: Path | None, policy: Path) -> MissingRules:
     from liftbridge.broker.config import ConfigError
     from liftbridge.broker.offline.policy_rules import MissingRules
 

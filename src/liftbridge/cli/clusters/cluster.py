@@ -22,6 +22,7 @@ from liftbridge.admin.formatting import plain
 from liftbridge.admin.upgrade import describe_upgrade, describe_versions, upgrade_document
 from liftbridge.admin.values import check_text
 from liftbridge.cli.clusters import moves as cluster_moves
+from liftbridge.cli.clusters import setup
 from liftbridge.cli.clusters.status import brokers, hint_at_brokers, status_command, wait_until_done
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
@@ -44,9 +45,10 @@ _MAX_NAMED_PARTITIONS = 10
 
 def parser() -> argparse.ArgumentParser:
     top = CommandParser(
-        prog="liftbridge cluster", description="Inspect and operate the servers of a cluster."
+        prog="liftbridge cluster", description="Set up, inspect and operate the servers of a cluster."
     )
     actions = top.add_subparsers(metavar="ACTION", required=True)
+    setup.add_actions(actions)
 
     status = actions.add_parser("status", help="report whether the cluster is healthy, and list its problems")
     status.add_argument(

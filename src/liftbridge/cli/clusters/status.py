@@ -204,7 +204,7 @@ def _show(output: CommandOutput, found: ClusterStatus, wrong: Sequence[str]) -> 
             output.line(text)
     if found.upgrade is not None and found.upgrade.finished:
         versions = describe_versions(found.brokers)
-        output.line(f"{versions}; all features are on, and a rollback is not possible.")
+        output.line(f"{versions}; all features are on.")
     if found.troubled:
         output.line("")
         rows = [

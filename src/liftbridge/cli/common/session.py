@@ -11,7 +11,6 @@ from contextlib import AbstractAsyncContextManager
 from typing import TypeAlias
 
 from liftbridge.admin.connection import (
-    DEFAULT_SERVER,
     ConnectionTarget,
     add_flags,
     from_flags,
@@ -22,6 +21,7 @@ from liftbridge.admin.errors import ExitStatus, contains_exception, explain
 from liftbridge.admin.formatting import as_json, plain
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import argument, integer
+from liftbridge.protocol.client_variables import DEFAULT_SERVER
 
 ClientAction: TypeAlias = "Callable[[argparse.Namespace, lc.Client, CommandOutput], Awaitable[None]]"
 

@@ -1,4 +1,4 @@
-"""`liftbridge queue`: inspects, pauses and repositions work queues, and retries or drops their jobs.
+"""`liftbridge queue`: inspects, edits, pauses and repositions work queues, and retries or drops their jobs.
 
 A queue is identified by a stream and a group. Its first worker creates it.
 """
@@ -8,13 +8,16 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import asdict
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
+from liftbridge.admin.streams.setting_values import flag_name, parse_queue_setting, queue_setting_text
 from liftbridge.admin.values import MAX_OFFSET, check_text, reset_target
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
@@ -26,6 +29,7 @@ from liftbridge.cli.common.session import (
     completes,
     run_confirmed,
 )
+from liftbridge.protocol.queue_settings import QUEUE_SETTINGS
 from liftbridge.util.formatting import counted, duration_text, time_as_text
 from liftbridge.util.quantities import SECOND
 
@@ -51,7 +55,7 @@ _DROPPED = dict.fromkeys(("dead", "delayed", "waiting"), "is dropped") | {
 def parser() -> argparse.ArgumentParser:
     top = CommandParser(
         prog="liftbridge queue",
-        description="Inspect, pause and reposition work queues, and retry or drop their jobs.",
+        description="Inspect, edit, pause and reposition work queues, and retry or drop their jobs.",
     )
     actions = top.add_subparsers(metavar="ACTION", required=True)
     listing = actions.add_parser("list", help="list the queues with their job counts")
@@ -71,6 +75,7 @@ def parser() -> argparse.ArgumentParser:
         _add_names(action, required=True)
         return action
 
+    _add_edit(add("edit", "set the delivery limit, the retry delays and the order of a queue"))
     dead = add("dead", "list the dead jobs with the reason for each one's last failure")
     dead.add_argument(
         "--limit", type=integer(1), default=100, metavar="N", help="list at most N jobs (default: 100)"
@@ -87,6 +92,28 @@ def parser() -> argparse.ArgumentParser:
     _add_seek(add("seek", "set the position of the queue and run the jobs from there again"))
     _add_purge(add("purge", "drop the jobs that are waiting, delayed or in progress"))
     return top
+
+
+def _add_edit(edit: argparse.ArgumentParser) -> None:
+    edit.add_argument(
+        "--reset",
+        action="append",
+        default=[],
+        choices=[flag_name(name) for name in QUEUE_SETTINGS],
+        metavar="SETTING",
+        help="leave a setting to the workers again, such as `--reset max-deliver`; may be repeated",
+    )
+    text = "They take precedence over those of the workers. Settings that are not given stay unchanged."
+    group = edit.add_argument_group("settings", text)
+    for name, setting in QUEUE_SETTINGS.items():
+        flag = f"--{flag_name(name)}"
+        if setting.kind == "switch":
+            group.add_argument(flag, action=argparse.BooleanOptionalAction, help=setting.help)
+        else:
+            metavar = "N" if setting.kind == "number" else "DURATION"
+            parse = argument(partial(parse_queue_setting, setting))
+            group.add_argument(flag, type=parse, metavar=metavar, help=setting.help)
+    add_client_action(edit, _edit)
 
 
 def _add_job(action: argparse.ArgumentParser, *, required: bool) -> None:
@@ -243,6 +270,23 @@ def _with_queue_error(command: _Command) -> _Command:
             raise _no_queue(options) from None
 
     return explaining
+
+
+async def _edit(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
+    settings = {name: value for name in QUEUE_SETTINGS if (value := getattr(options, name)) is not None}
+    reset = [name.replace("-", "_") for name in options.reset]
+    if not (settings or reset):
+        raise CommandError("name a setting to change, such as --max-deliver 10", ExitStatus.USAGE)
+    changed = await client.cluster.edit_queue(options.stream, options.group, **settings, reset=reset)
+    result = "is changed" if changed else "is unchanged, because it was like this already"
+    output.result(f"the queue of {_queue_name(options)} {result}", _names(options) | {"changed": changed})
+    for name, value in settings.items() if changed else ():
+        output.line(f"    {flag_name(name)} {queue_setting_text(QUEUE_SETTINGS[name], value)}")
+    for name in reset if changed else ():
+        output.line(f"    {flag_name(name)} is left to the workers")
+    with suppress(lc.RpcError):  # the edit is made, even if the login may not describe queues
+        if settings and not await client.cluster.queues(options.stream, options.group):
+            output.note(f"group {options.group!r} has had no worker yet; its first one gets these settings")
 
 
 async def _dead(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:

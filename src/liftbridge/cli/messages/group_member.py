@@ -87,8 +87,8 @@ async def subscribe_as_member(options: argparse.Namespace, client: lc.Client, ou
     start = _start_of_group(options)
     filters = SubscribeCommandFilter(options)
     handler = _BatchHandler(options, filters, output)
-    if options.stop is None:
-        await client.stream(options.stream)  # fails if it is missing; a member without a stop would wait
+    if options.stop is None or options.stream.endswith("*"):
+        await _check_stream(options, client)
     async with client.consumer(
         options.group,
         streams=[options.stream],
@@ -112,6 +112,18 @@ async def subscribe_as_member(options: argparse.Namespace, client: lc.Client, ou
             f"other members of the group have {len(others)} of the {len(partitions)} partitions, "
             "which may have unhandled messages; `liftbridge group describe` shows them"
         )
+
+
+async def _check_stream(options: argparse.Namespace, client: lc.Client) -> None:
+    """Fail if the stream is missing, for which a member without a stop would wait. A pattern may pass."""
+    try:
+        await client.stream(options.stream)
+    except lc.NotFoundError:
+        if not options.stream.endswith("*"):
+            raise
+        if options.exec is not None or options.stop is not None:
+            text = "--exec and --until-end cannot be used with a pattern; name one stream"
+            raise CommandError(text, ExitStatus.USAGE) from None
 
 
 class _BatchHandler:

@@ -60,7 +60,8 @@ def parser() -> argparse.ArgumentParser:
         epilog="A position is an offset, a time (2026-03-01T12:00:00Z, '5m ago', now, @1772366400), or one "
         "of the keywords earliest, latest, new and latest-per-key.",
     )
-    completes(top.add_argument("stream", help="name of the stream"), "stream")
+    text = "name of the stream; with --group, also a pattern such as 'orders.*'"
+    completes(top.add_argument("stream", help=text), "stream")
     partitions = top.add_mutually_exclusive_group()
     partitions.add_argument(
         "--partition",

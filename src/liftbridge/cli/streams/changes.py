@@ -103,16 +103,21 @@ async def _edit(options: argparse.Namespace, client: lc.Client, output: CommandO
             "once this retention limit removes a dead letter, its job can no longer be listed or retried"
         )
     subjects = {"added_subjects": added, "removed_subjects": removed} if added or removed else {}
+    changed = {*changes, *reset, *(["subjects"] if subjects else [])} - settings.unchanged
     if output.as_json:
-        output.document({"stream": options.name, "settings": settings_document(settings), **subjects})
+        document = {"stream": options.name, "changed": bool(changed), "settings": settings_document(settings)}
+        output.document(document | subjects)
+        return
+    if not changed:
+        output.line(f"stream {plain(options.name)} is unchanged, because it was like this already")
         return
     output.line(f"stream {plain(options.name)} is changed")
-    for subject in added:
+    for subject in added if "subjects" in changed else ():
         output.line(f"    records {plain(subject)}")
     for subject in removed:
         output.line(f"    records {plain(subject)} no more")
     for flag, value, whose in shown_settings(settings):
-        if flag.replace("-", "_") in {*changes, *reset}:
+        if flag.replace("-", "_") in changed:
             output.line(f"    {flag} {value}{' (as the server has it)' if whose == 'server' else ''}")
 
 

@@ -11,7 +11,6 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from liftbridge.admin.connection import ENV_PREFIX
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.values import check_text, subject_list
@@ -19,6 +18,7 @@ from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import argument, integer
 from liftbridge.cli.common.session import add_connection, completes, run, target
 from liftbridge.cli.streams.settings import add_settings
+from liftbridge.protocol.client_variables import ENV_PREFIX
 from liftbridge.util.formatting import counted
 
 _CREDENTIALS = ("tls", "tls_ca", "tls_cert", "tls_key", "token_file")

@@ -65,7 +65,9 @@ async def show(options: argparse.Namespace, client: lc.Client, output: CommandOu
     if output.terminal:
         output.line(f"messages {sum_messages(each.total for each in partitions)}")
     output.line("")
-    if settings is None:
+    if described is None:
+        output.line("settings unknown: this client has no grant on the stream, or the server is too old")
+    elif settings is None:
         output.line("settings unknown: no leader has reported them")
     else:
         output.table(("SETTING", "VALUE", "SET FOR"), list(shown_settings(settings)))

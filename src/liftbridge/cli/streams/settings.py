@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from liftbridge.admin.formatting import size_text
-from liftbridge.admin.values import duration, size
+from liftbridge.admin.streams.setting_values import parse_setting
 from liftbridge.cli.common.parsing import argument, integer
 from liftbridge.protocol.stream_settings import SETTINGS, StreamSettingSpec
 from liftbridge.util.formatting import duration_text as duration_text
@@ -48,12 +48,10 @@ def _argument(setting: StreamSettingSpec) -> dict[str, Any]:
         return {"action": argparse.BooleanOptionalAction}
     if setting.kind == "word":
         return {"choices": tuple(setting.words)}
-    types = {
-        "size": argument(size),
-        "duration": argument(partial(duration, deletes=setting.deletes)),
-        "number": integer(0, setting.maximum),
-    }
-    return {"type": types[setting.kind], "metavar": "N" if setting.kind == "number" else setting.kind.upper()}
+    parse = (
+        integer(0, setting.maximum) if setting.kind == "number" else argument(partial(parse_setting, setting))
+    )
+    return {"type": parse, "metavar": "N" if setting.kind == "number" else setting.kind.upper()}
 
 
 def shown_settings(settings: StreamSettings) -> Iterator[tuple[str, str, str]]:

@@ -11,6 +11,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from liftbridge.admin.access_backups import saved_access
 from liftbridge.admin.backup_files import write_backup, write_backup_file
 from liftbridge.admin.deferred import lc, trio
 from liftbridge.admin.errors import CommandError, ExitStatus
@@ -39,7 +40,7 @@ def parser() -> argparse.ArgumentParser:
         "streams", metavar="STREAM", nargs="*", type=argument(check_text), help="stream name"
     )
     completes(streams, "stream")
-    top.add_argument("--all", action="store_true", help="back up all streams")
+    top.add_argument("--all", action="store_true", help="back up all streams, and the tokens and grants")
     text = "the file to write, - for standard output, or s3://BUCKET/PATH for incremental backups"
     completes(top.add_argument("--output", "-o", metavar="FILE", required=True, help=text), "file")
     top.add_argument(
@@ -98,6 +99,7 @@ async def _backup(options: argparse.Namespace, client: lc.Client, output: Comman
             TerminalReporter(),
             deletions=not options.all,
             plain_text=options.no_encryption,
+            access=await _access(options, client),
         )
     except (OSError, BackupFileError) as error:
         if isinstance(error, lc.LiftbridgeError):  # some client errors are also OSErrors
@@ -131,6 +133,7 @@ async def _to_storage(
         keep=keep,
         deletions=not options.all,
         plain_text=options.no_encryption,
+        access=await _access(options, client),
     )
     made = upload.summary
     store = upload.store
@@ -194,9 +197,16 @@ async def _write_unverified(
     options: argparse.Namespace, client: lc.Client, file: BinaryDestination, names: Sequence[str]
 ) -> None:
     """Write a backup to an output that cannot be read back. Raises BackupError if it is incomplete."""
-    backup = await write_backup(client, file, names, TerminalReporter(), plain_text=options.no_encryption)
+    access = await _access(options, client)
+    backup = await write_backup(
+        client, file, names, TerminalReporter(), plain_text=options.no_encryption, access=access
+    )
     if fault := backup.fault(deletions=not options.all):
         raise BackupError(f"{fault}; everything else is in the backup", fault.failure)
+
+
+async def _access(options: argparse.Namespace, client: lc.Client) -> bytes:
+    return await saved_access(client, CommandOutput(as_json=options.json).note) if options.all else b""
 
 
 async def _selected_streams(options: argparse.Namespace, client: lc.Client) -> Sequence[str]:

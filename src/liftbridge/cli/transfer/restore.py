@@ -13,6 +13,7 @@ from contextlib import closing, contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from liftbridge.admin.access_backups import access_in, counts_of, restore_access
 from liftbridge.admin.backup_files import open_backup_file
 from liftbridge.admin.deferred import backup_pb2, lc, trio
 from liftbridge.admin.errors import CommandError, ExitStatus, explain
@@ -90,6 +91,9 @@ def parser() -> argparse.ArgumentParser:
         action="store_true",
         help="verify the backup and show its contents without restoring it; no server is needed",
     )
+    top.add_argument(
+        "--access", action="store_true", help="add the backup's tokens and grants, and restore no streams"
+    )
     add_overrides(top, "as in the backup, or the name given with --as")
     add_connection(top)
     top.set_defaults(run=_run)
@@ -120,9 +124,15 @@ def _nanoseconds(text: str) -> int:
 def _run(options: argparse.Namespace) -> int:
     if options.until < options.since:
         return fail(options, ExitStatus.USAGE, "--until is before --from")
+    if options.access and (options.list or not _choices(options).are_defaults):
+        return fail(
+            options, ExitStatus.USAGE, "--access restores no streams, so leave out the flags for them"
+        )
     if not options.dry_run and not options.list:
-        return run(options, _restore)
+        return run(options, _restore_access if options.access else _restore)
     output = CommandOutput(as_json=options.json)
+    if options.access:
+        return run_local(options, lambda: trio.run(_restore_access, options, None, output))
     return run_local(
         options, lambda: _list(options, output) if options.list else trio.run(_dry_run, options, output)
     )
@@ -265,6 +275,21 @@ async def _check_cluster(options: argparse.Namespace, output: CommandOutput, pla
             raise
 
 
+async def _restore_access(
+    options: argparse.Namespace, client: lc.Client | None, output: CommandOutput
+) -> None:
+    """Add the tokens and grants of a backup to a cluster. Without a client, only count them."""
+    with _blocks(options, []) as next_block:
+        access = access_in((await next_block()).header)
+    amount, document = counts_of(access)
+    if client is None:
+        output.result(f"the backup has {amount}", document)
+        return
+    for warning in await restore_access(client, access):
+        output.note(warning)
+    output.result(f"{amount} are restored, except for tokens that this cluster has revoked", document)
+
+
 async def _restore(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     from liftbridge.backup.restore import StreamRestorer
 
@@ -279,9 +304,7 @@ async def _restore(options: argparse.Namespace, client: lc.Client, output: Comma
         and not output.as_json
         and any(each.plan.source.has_consumers for each in streams)
     ):
-        output.note(
-            f"cursors, groups and queues continue as of {time_as_text(state_time)}, and repeat later work"
-        )
+        output.note(f"cursors, groups and queues continue from where they were at {time_as_text(state_time)}")
     outcome = (
         " and read again, but a part of the period is not covered"
         if uncovered

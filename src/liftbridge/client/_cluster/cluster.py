@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from liftbridge.client._cluster.access import ClusterAccessMixin
+from liftbridge.client._cluster.access_checks import ClusterAccessCheckMixin
 from liftbridge.client._cluster.backups import ClusterBackupMixin
 from liftbridge.client._cluster.calls import Problem, dataclass_of, problems_of
 from liftbridge.client._cluster.erasures import ClusterErasureMixin
@@ -214,6 +216,8 @@ class ClusterStatus:
     causes `no_worker`, `jobs_dying` and `no_member`."""
     stuck_groups: tuple[StuckGroup, ...] = ()
     """The partitions in which consumer groups are stuck. They do not make the cluster unhealthy."""
+    stores_access: bool = False
+    """Whether the cluster stores tokens or grants."""
 
     def broker(self, server: str) -> BrokerStatus | None:
         """Return the server with this id, or None if the cluster has none."""
@@ -249,9 +253,11 @@ class Cluster(
     ClusterMessageHistoryMixin,
     ClusterQueueAdminMixin,
     ClusterBackupMixin,
+    ClusterAccessCheckMixin,
     ClusterMirrorMixin,
     ClusterErasureMixin,
     ClusterUpgradeMixin,
+    ClusterAccessMixin,
 ):
     """The operator API, available as `client.cluster`.
 

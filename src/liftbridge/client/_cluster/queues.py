@@ -6,16 +6,18 @@ A queue is identified by a stream and a group. It exists from its first worker u
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client._cluster.groups import ResetTarget, set_target
+from liftbridge.client._queues.methods import check_numbers
 from liftbridge.client._subscribe.coverage import period_between, report_uncovered
-from liftbridge.proto import queue_pb2
+from liftbridge.proto import cluster_pb2, queue_pb2
 from liftbridge.protocol.coverage import UncoveredPeriod, by_partition
 from liftbridge.protocol.names import QUEUE_SERVICE
+from liftbridge.protocol.queue_settings import QUEUE_SETTINGS
 
 _DEAD_JOBS_PAGE_SIZE = 1000
 _SUMMED_FIELDS = (
@@ -166,6 +168,46 @@ class ClusterQueueAdminMixin(ClusterMixinBase):
         request = queue_pb2.DescribeQueuesRequest(stream=stream, group=group)
         found = await self._call_for_queues("DescribeQueues", request, timeout)
         return [_queue_of(each) for each in found.queues]
+
+    async def edit_queue(
+        self,
+        stream: str,
+        group: str,
+        *,
+        max_deliver: int | None = None,
+        retry_delay: float | None = None,
+        max_retry_delay: float | None = None,
+        ordered: bool | None = None,
+        reset: Collection[str] = (),
+        timeout: float | None = None,
+    ) -> bool:
+        """Change the settings of a queue, even before its first worker, and return whether any has changed.
+
+        The settings are those of `Client.queue`, and None leaves one unchanged. They take precedence over the
+        values that workers ask for.
+
+        Args:
+            ordered: False ends the order. Workers that ask for it then fail with FAILED_PRECONDITION.
+            reset: The names of settings to leave to the workers again. An ordered queue stays ordered.
+
+        Raises:
+            NotFoundError: The stream does not exist.
+            ValueError: A number is out of range, or there is no such setting.
+        """
+        check_numbers(max_deliver=max_deliver, retry_delay=retry_delay, max_retry_delay=max_retry_delay)
+        if unknown := set(reset) - QUEUE_SETTINGS.keys():
+            raise ValueError(f"queues have no setting {min(unknown)!r}")
+        settings = cluster_pb2.QueueSettings(
+            group=group,
+            max_deliver=max_deliver,
+            retry_delay_ms=None if retry_delay is None else round(retry_delay * 1000),
+            max_retry_delay_ms=None if max_retry_delay is None else round(max_retry_delay * 1000),
+        )
+        if ordered is not None:
+            settings.ordered = ordered
+        fields = sorted(QUEUE_SETTINGS[name].field for name in reset)
+        request = cluster_pb2.EditQueueRequest(stream=stream, settings=settings, reset=fields)
+        return bool((await self._call("EditQueue", request, timeout)).changed)
 
     async def retry_dead_jobs(self, stream: str, group: str, *, timeout: float | None = None) -> RetriedJobs:
         """Requeue the dead jobs of a queue, with their delivery counts reset.

@@ -251,5 +251,6 @@ def _unknown(what: str, method: str, error: RpcError) -> str:
     if isinstance(error, UnsupportedError):
         return f"{what} {_TOO_OLD}"
     if isinstance(error, PermissionDeniedError):
-        return f"{what} are not known: this client lacks the permission {method}"
+        role = ", which the role observe on the stream includes" if method == "DescribeReaders" else ""
+        return f"{what} are not known: this client lacks the permission {method}{role}"
     return f"{what} are not known: {error}"

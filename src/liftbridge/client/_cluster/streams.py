@@ -7,7 +7,7 @@ requested cutoff, such as a time, to offsets, and then purges up to those offset
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from typing import Any
 
@@ -17,6 +17,7 @@ from liftbridge.client._subscribe.coverage import leader_inventories
 from liftbridge.client._util.durations import setting_milliseconds
 from liftbridge.client.values import Timestamp, names_of, nanoseconds_of
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.queue_settings import QueueSettings, client_values
 from liftbridge.protocol.stream_settings import SETTINGS
 
 _MILLISECOND = timedelta(milliseconds=1)
@@ -58,6 +59,8 @@ class StreamSettings:
     # End of the generated lines
     own: frozenset[str] = frozenset()
     """The names of the settings that the stream overrides. The others follow the server's configuration."""
+    unchanged: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
+    """In the result of `edit_stream`, those of the given settings and `subjects` that were so already."""
 
     def overrides(self) -> dict[str, Any]:
         """Return the stream's own settings, as arguments for `create_stream` and `edit_stream`."""
@@ -133,6 +136,40 @@ class StreamDescription:
 
 
 @dataclass(frozen=True, slots=True)
+class StreamDefinition:
+    """How a stream was created and edited."""
+
+    name: str
+    subjects: tuple[str, ...]
+    group: str
+    partitions: int
+    replication_factor: int
+    """The number of replicas that the stream has, or grows to as servers join."""
+    in_effect: StreamSettings
+    stored: StreamSettings
+    """The values that the stream stores, without those that a mirror copies from its source. Here, `own`
+    names those that a reset would change."""
+    queues: Mapping[str, Mapping[str, Any]]
+    """The arguments that `edit_queue` has set, by group."""
+    source: str
+    """The source cluster of a mirror, or empty for an ordinary stream."""
+    source_stream: str
+    follows_subjects: bool
+    """Whether this is a mirror that copies the subjects of its source."""
+
+
+@dataclass(frozen=True, slots=True)
+class Definitions:
+    """The result of `Cluster.definitions`."""
+
+    streams: Mapping[str, StreamDefinition]
+    servers: int
+    """The number of servers that can hold replicas, including those that are down."""
+    can_edit_queues: bool
+    """False until an upgrade from release 0.9.0 is finished."""
+
+
+@dataclass(frozen=True, slots=True)
 class PurgedPartition:
     """The result of a purge in one partition."""
 
@@ -205,6 +242,29 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
             for name, found in partitions.items()
         }
 
+    async def definitions(self, *, timeout: float | None = None) -> Definitions:
+        """Fetch how all streams except the internal ones were created and edited. This needs no leaders.
+
+        Raises:
+            UnsupportedError: The server is older than release 0.10.0.
+        """
+        response = await self._call("FetchDefinitions", cluster_pb2.FetchDefinitionsRequest(), timeout)
+        queues: dict[str, dict[str, Mapping[str, Any]]] = {}
+        for queue in response.queues:
+            settings = QueueSettings.of_message(queue.settings)
+            queues.setdefault(queue.stream, {})[queue.group] = client_values(settings)
+        streams = {
+            each.name: dataclass_of(
+                StreamDefinition,
+                each,
+                in_effect=settings_of(each.in_effect),
+                stored=settings_of(each.stored),
+                queues=queues.get(each.name, {}),
+            )
+            for each in response.streams
+        }
+        return Definitions(streams, response.servers, response.can_edit_queues)
+
     async def _describe(self, streams: Sequence[str], timeout: float | None) -> Any:
         request = cluster_pb2.DescribeStreamsRequest(streams=names_of(streams))
         return await self._call("DescribeStreams", request, timeout)
@@ -275,7 +335,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
         request.remove_subjects.extend(subjects_of(remove_subjects))
         response = await self._call("EditStream", request, timeout)
         log_warnings(response)
-        return settings_of(response.settings)
+        return replace(settings_of(response.settings), unchanged=frozenset(response.unchanged))
 
     async def plan_stream_edit(
         self,

@@ -29,7 +29,7 @@ from liftbridge.protocol.http2_windows import CallWindow
 from liftbridge.protocol.names import QUEUE_SERVICE, SUBSCRIBE_METHODS
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
-LONG_LIVED_METHODS = (*SUBSCRIBE_METHODS, "PublishAsync", "PublishBatches", QUEUE_SERVICE + "Work")
+LONG_LIVED_METHODS = (*SUBSCRIBE_METHODS, "PublishAsync", "PublishBatches", "Consume", QUEUE_SERVICE + "Work")
 """The methods whose calls stay open until the client ends them."""
 
 _SEND_CHUNK_BYTES = 256 * 1024  # bytes that one call writes at a time, so that calls share the connection
@@ -214,6 +214,11 @@ class GrpcClientCall:
     def has_unread(self) -> bool:
         """Whether responses, or a part of one, have arrived and are not read yet."""
         return bool(self._inbound)
+
+    @property
+    def window_size(self) -> int:
+        """How many bytes the server may send ahead of the reader. It follows the link and the reader."""
+        return self._connection.options.stream_window if self._window is None else self._window.size
 
     @property
     def is_backlogged(self) -> bool:

@@ -2,7 +2,8 @@
 
 `call.py` is one call, and `transport.py` moves the bytes. `frame_writer.py` and `frame_reader.py` convert
 between the two, with the state in `protocol/http2_state.py`. `keepalive.py` and `deadlines.py` are the tasks
-that give calls up. docs/internals/data-path.md explains why purerpc's client is not used.
+that give calls up. purerpc's client is not used, because it hangs when a connection is lost, and lacks
+cancellation, deadlines and back-pressure.
 
 Invariants:
 - When the connection is lost, every call on it fails with `UnavailableError`.

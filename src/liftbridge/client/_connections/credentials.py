@@ -22,7 +22,7 @@ from pathlib import Path
 import anyio
 
 from liftbridge.client.errors import Reason, UnauthenticatedError
-from liftbridge.protocol.credentials import check_credentials, read_token
+from liftbridge.protocol.credentials import credentials_in, read_token
 from liftbridge.util.file_watch import FileState, state_of
 
 Token = str | Path | Callable[[], str | Awaitable[str]]
@@ -47,10 +47,12 @@ class AuthTokenProvider:
         self._next_poll = 0.0
         self._lock = anyio.Lock()
         if isinstance(source, str):
-            self._token = check_credentials(source)
+            self._token = credentials_in(source.encode())
         elif isinstance(source, Path):
             self._state = state_of(source)
             self._token = read_token(source)
+        elif not callable(source):
+            raise TypeError(f"a token must be a str, a Path or a function, not {type(source).__name__}")
 
     @property
     def renewable(self) -> bool:
@@ -115,7 +117,7 @@ class AuthTokenProvider:
     async def _call_function(function: Callable[[], str | Awaitable[str]]) -> str:
         try:
             given = function()
-            return check_credentials(await given if inspect.isawaitable(given) else given)
+            return credentials_in((await given if inspect.isawaitable(given) else given).encode())
         except Exception as error:
             text = f"the function that supplies the token has failed: {type(error).__name__}: {error}"
             raise UnauthenticatedError.of(Reason.UNAUTHENTICATED, text) from error

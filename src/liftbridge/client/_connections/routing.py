@@ -34,6 +34,7 @@ from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.silence import SilentCallError
 from liftbridge.client._connections.stream_cache import StreamMetadataCache
 from liftbridge.client._util.background import BackgroundTaskGroup
+from liftbridge.client._util.hooks import report
 from liftbridge.client.errors import (
     DeadlineExceededError,
     NotFoundError,
@@ -166,17 +167,17 @@ class RpcRouter:
         """Return the connection of `any_connection` if it is already open, and otherwise None."""
         return self._pool.get_if_open(self._current_address())
 
-    async def any_connection(self) -> GrpcClientConnection:
+    async def any_connection(self, *, lasting: bool = False) -> GrpcClientConnection:
         """Return a connection for calls that any server can handle.
 
         Raises UnavailableError, after which the next attempt uses another address.
         """
         address = self._current_address()
         if address not in self._bootstrap and self._pool.get_if_open(address) is None:
-            return await self._first_connection(address)
-        return await self._pool.get(address)
+            return await self._first_connection(address, lasting=lasting)
+        return await self._pool.get(address, lasting=lasting)
 
-    async def _first_connection(self, advertised: str) -> GrpcClientConnection:
+    async def _first_connection(self, advertised: str, *, lasting: bool) -> GrpcClientConnection:
         """Connect to an advertised address, or to a bootstrap address if the first is slow or fails.
 
         A client behind a proxy may get no response at all from the advertised addresses. It must not wait for
@@ -184,10 +185,10 @@ class RpcRouter:
         background, so a distant server is ready when its turn comes again.
         """
         with anyio.move_on_after(_BOOTSTRAP_DELAY):
-            if (direct := await self.relays.direct(advertised, lasting=False)) is not None:
+            if (direct := await self.relays.direct(advertised, lasting=lasting)) is not None:
                 return direct
         address = next(address for address in self._addresses.ordered if address in self._bootstrap)
-        connection = await self._pool.get(address)
+        connection = await self._pool.get(address, lasting=lasting)
         self._addresses.prefer(address)
         return connection
 
@@ -410,7 +411,11 @@ class RpcRouter:
                     cut_off = cut_off or error.may_have_run
                 else:
                     raise
-                last = error
+                # A missing majority is the cause if the other servers cannot be reached.
+                if not (
+                    last and last.reason == Reason.NO_CONTROLLER and error.reason == Reason.CONNECT_FAILED
+                ):
+                    last = error
             except TimeoutError:
                 if last is None:
                     text = f"no server answered in {timeout:g} s"
@@ -422,6 +427,7 @@ class RpcRouter:
                 return response
             if not await retries.wait():
                 raise last
+            report(self._options.on_retry, method, last)
             left = retries.left
 
 

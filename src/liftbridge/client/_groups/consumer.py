@@ -1,4 +1,4 @@
-"""`Consumer`, through which a program takes the messages of a group member (`driver.py`).
+"""`Consumer`, through which a program takes the messages of a group member (`session.py`).
 
 Invariant: messages count as handled only when the program requests more or calls `checkpoint`. An exception,
 a cancellation or a rebalance stores no more than that.
@@ -11,28 +11,32 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 
 import anyio
 
-from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._groups.driver import MemberDriver
-from liftbridge.client._groups.ends import StreamEnds
+from liftbridge.client._groups.call import ReconnectingConsumeCall
 from liftbridge.client._groups.heartbeats import HeartbeatThread
-from liftbridge.client._groups.inbox import Inbox, Notice, PartitionCallback
-from liftbridge.client._groups.settings import CursorFetcher, CursorSetter, MemberSettings
+from liftbridge.client._groups.inbox import Inbox, Notice
+from liftbridge.client._groups.session import Session, loss_error
+from liftbridge.client._groups.settings import MemberSettings
 from liftbridge.client._tracing.tracing import reading_of, receiving
-from liftbridge.client._util.background import protected
+from liftbridge.client._util.background import ScopedTask, protected
 from liftbridge.client._util.durations import check_seconds
+from liftbridge.client._util.endings import is_orderly
+from liftbridge.client._util.exit_status import fail_at_exit
+from liftbridge.client._util.hooks import report
 from liftbridge.client._util.time_slice import TimeSliceTimer
-from liftbridge.client.errors import ClientClosedError
-from liftbridge.client.options import Options
-from liftbridge.client.values import Message, OnGap, StartPosition, names_of
+from liftbridge.client.errors import ClientClosedError, RpcError, StatusCode
+from liftbridge.client.options import DefaultSeconds
+from liftbridge.client.values import Message
 from liftbridge.protocol.coverage import UncoveredPeriod
-from liftbridge.protocol.filters import SubscriptionFilter
-from liftbridge.protocol.group_member import encode_assignments
 from liftbridge.protocol.group_window import MAX_BATCH_RECORDS, WorkWindow
+
+_WATCH_INTERVAL = 3.0  # seconds between checks of the program's progress
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -50,66 +54,26 @@ class Consumer:
         id: The id of this member.
     """
 
-    def __init__(
-        self,
-        router: RpcRouter,
-        options: Options,
-        *,
-        group: str,
-        consumer: str,
-        streams: Sequence[str],
-        start: StartPosition,
-        checkpoint_interval: float,
-        handover: float,
-        fetch_cursor: CursorFetcher,
-        set_cursor: CursorSetter,
-        on_gap: OnGap | None = None,
-        only: SubscriptionFilter | None = None,
-        auto_checkpoint: bool = True,
-        on_assign: PartitionCallback | None = None,
-        on_revoke: PartitionCallback | None = None,
-        handover_timeout: float = 60.0,
-        ends: Mapping[str, StreamEnds] | None = None,
-    ) -> None:
-        if not streams:
-            raise ValueError("a consumer needs the names of streams: pass streams=[...]")
-        check_seconds("checkpoint_interval", checkpoint_interval)
-        check_seconds("handover", handover)
-        check_seconds("handover_timeout", handover_timeout)
-        if not handover_timeout >= 1:
-            raise ValueError(f"handover_timeout must be at least 1 second, not {handover_timeout!r}")
-        self.group = group
-        self.id = consumer
-        self._settings = MemberSettings(
-            router=router,
-            options=options,
-            group=group,
-            consumer=consumer,
-            streams=list(names_of(streams)),
-            start=start,
-            filter=only,
-            checkpoint_interval=checkpoint_interval,
-            handover=handover,
-            handover_timeout=handover_timeout,
-            fetch_cursor=fetch_cursor,
-            set_cursor=set_cursor,
-            ends=ends,
-        )
-        self._inbox = Inbox(
-            automatic=auto_checkpoint, on_assign=on_assign, on_revoke=on_revoke, on_gap=on_gap
-        )
-        self._driver = MemberDriver(self._settings, self._inbox)
+    def __init__(self, settings: MemberSettings, inbox: Inbox) -> None:
+        self.group = settings.group
+        self.id = settings.consumer
+        self._settings = settings
+        self._inbox = inbox
+        self._session = Session(settings, inbox)
+        self._call = ReconnectingConsumeCall(settings, self._session)
         self._time_slice = TimeSliceTimer()
-        self._spans = reading_of(options, group, consumer)
-        self._running = anyio.CancelScope()
+        self._spans = reading_of(settings.options, self.group, self.id)
         self._in_batches = False
         self._window = WorkWindow()
         self._last_batch = 0, 0.0  # its length, and when it was returned
-        self._ended = False
+        self._on_handled = settings.options.on_handled
+        self._unreported: tuple[Counter[tuple[str, int]], float] | None = None  # for that hook
         self._is_at_stop = False
+        self._has_failed = False  # the program has got the session's failure
+        self._has_warned = False
         self._closed = False
         self._is_client_closing = False
-        self._stopped = anyio.Event()
+        self._leave_deadline = math.inf  # shared by the closing client and the exit of the block
 
     @property
     def assignments(self) -> Mapping[str, tuple[int, ...]]:
@@ -118,13 +82,14 @@ class Consumer:
         It is empty while the coordinator has been unreachable for so long that others may have them. If a
         partition of the current batch was lost and has returned, it is omitted until the next batch.
         """
-        if not (self._driver.has_lease or self._closed):
+        session = self._session
+        if not (session.has_lease or self._closed):
             return {}
-        granted = self._driver.member.assignment.granted
-        if self._in_batches:
-            granted -= {key for key, owned in self._driver.member.owned.items() if owned.revoked}
-        entries = encode_assignments(sorted(granted))
-        return {entry.stream: tuple(entry.partitions) for entry in entries}
+        ending = {owned.key for owned in session.unfinished if owned.revoked and self._in_batches}
+        by_stream: dict[str, list[int]] = {}
+        for stream, partition in sorted(session.granted - ending):
+            by_stream.setdefault(stream, []).append(partition)
+        return {stream: tuple(numbers) for stream, numbers in by_stream.items()}
 
     @property
     def at_stop(self) -> bool:
@@ -134,25 +99,25 @@ class Consumer:
     @property
     def missing(self) -> int:
         """The number of messages that retention or a purge removed before this member could read them."""
-        return self._inbox.missing
+        return self._session.missing
 
     @missing.setter
     def missing(self, count: int) -> None:
-        self._inbox.missing = count
+        self._session.missing = count
 
     @property
     def uncovered(self) -> list[UncoveredPeriod]:
         """If this member has started the group at a time, the parts of that period that may lack messages."""
-        return self._driver.reader.uncovered
+        return self._session.uncovered
 
     @property
     def deletions_removed(self) -> bool:
         """Whether compaction had removed deletions after the position of the group in some partition."""
-        return self._driver.reader.deletions_removed
+        return self._session.deletions_removed
 
     @deletions_removed.setter
     def deletions_removed(self, removed: bool) -> None:
-        self._driver.reader.deletions_removed = removed
+        self._session.deletions_removed = removed
 
     def __aiter__(self) -> AsyncIterator[Message]:
         return self
@@ -162,7 +127,7 @@ class Consumer:
         if spans is not None:
             spans.finish()
         self._in_batches = False
-        message = None if self._ended or self._time_slice.expired() else self._inbox.advance()
+        message = None if self._on_handled or self._time_slice.expired() else self._inbox.advance()
         if message is None:
             if not (messages := await self._take(1, 0.0)):
                 raise StopAsyncIteration
@@ -198,17 +163,58 @@ class Consumer:
         """Iterate over the results of `batch`: `async for batch in consumer.batches()`."""
         return _Batches(partial(self.batch, max_messages, max_wait))
 
-    async def checkpoint(self) -> None:
+    async def checkpoint(self, message: Message | None = None) -> None:
         """Store the positions of the handled messages now.
 
         That includes the latest batch. In a loop over messages, it includes the current one only with
         `auto_checkpoint=False`. During `on_revoke`, it includes only the revoked partition.
 
+        Args:
+            message: Count only this message and the earlier ones of its partition as handled. If the
+                program fails later in the batch, only the rest is delivered again.
+
         Raises:
             RpcError: A position cannot be stored. With the code ABORTED, this member has lost the partition.
         """
-        committed = self._inbox.commit() if self._in_batches or not self._inbox.automatic else []
-        await self._driver.checkpoint(committed)
+        if not isinstance(message, Message | None):
+            raise TypeError(f"checkpoint takes the last handled message, not {type(message).__name__}")
+        if self._session.is_plain and not self._has_warned:
+            self._has_warned = True
+            text = (
+                "consumer %s: a server of 0.9.0 cannot confirm a checkpoint, and stores positions only when "
+                "all received messages are handled, so a failure may repeat more of them; upgrade the server"
+            )
+            logger.warning(text, self.id)
+        if message is None:
+            committed = self._inbox.commit() if self._in_batches or not self._inbox.automatic else []
+        else:
+            key = message.stream, message.partition
+            owned = self._session.owned.get(key)
+            if owned is None or not self._inbox.commit_up_to(owned, message):
+                raise loss_error(key)
+            committed = [owned]
+        await self._session.store()
+        if lost := [owned for owned in committed if owned.lost and owned.position.is_newer]:
+            raise loss_error(lost[0].key)
+
+    def pause(self, stream: str, partition: int) -> None:
+        """Get no further messages of a partition until `resume`, even if it is assigned again meanwhile.
+
+        The member keeps the partition. Messages that it has already returned are not affected.
+        """
+        self._session.pause((stream, partition))
+
+    def resume(self, stream: str, partition: int) -> None:
+        """Continue a paused partition with the first message that has not been returned."""
+        self._session.resume((stream, partition))
+
+    async def leave(self, *, must_store: bool = False) -> None:
+        """Store the final positions and leave the group. Leaving the block calls this.
+
+        Errors are logged. With `must_store`, an error that has left positions unstored is also raised.
+        """
+        self._closed = True
+        await self._leave_for_good(must_store=must_store)
 
     def _partitions_at_start(self, stream: str) -> set[int]:
         """Return the partitions that a stream had when this member, which has a stop, fetched their ends."""
@@ -221,8 +227,13 @@ class Consumer:
         The earlier ones count as handled, and the other partitions continue.
         """
         key = message.stream, message.partition
-        self._driver.reader.delayed_until[key] = self._settings.router.tasks.now() + delay
-        self._inbox.give_back(message)
+
+        async def resume_later() -> None:
+            await anyio.sleep(delay)
+            self._session.resume(key)
+
+        self._session.pause(key, message)
+        self._settings.router.tasks.start_soon(resume_later)
 
     def _begin_batch(self, max_messages: int | None, max_wait: float, timeout: float | None) -> float:
         """Check the arguments of `batch`, and return the time at which it times out."""
@@ -245,8 +256,9 @@ class Consumer:
         if self._closed:
             raise ClientClosedError("a consumer must be read inside its `async with` block")
         inbox = self._inbox
-        driver = self._driver
+        session = self._session
         now = self._settings.router.tasks.now
+        self._report_handled(None)
         deadline = until
         self._is_at_stop = False
         size = most or (MAX_BATCH_RECORDS if max_wait else self._adapt_batch_size())
@@ -259,12 +271,12 @@ class Consumer:
             inbox.request(size)
             if (notice := inbox.next_notice()) is not None:
                 return notice
-            if not (inbox.count and driver.has_lease):
-                if driver.failure is not None and (self._ended or not inbox.count):
-                    self._running.cancel()  # so that it expires even if the program stays in the block
-                    raise driver.failure
-                self._is_at_stop = driver.has_finished
-                if self._ended or self._is_at_stop:
+            if not (inbox.count and session.has_lease):
+                if session.failure is not None and (session.has_ended or not inbox.count):
+                    self._has_failed = True
+                    raise session.failure
+                self._is_at_stop = not inbox.count and session.has_finished
+                if session.has_ended or self._is_at_stop:
                     return []
                 if until == math.inf:  # only a timeout pays for a cancel scope
                     await inbox.wait_for_change()
@@ -276,13 +288,21 @@ class Consumer:
                 self._time_slice.begin()
                 continue
             deadline = min(deadline, now() + max_wait)
-            if inbox.is_full or driver.failure is not None or now() >= deadline or driver.has_finished:
+            if inbox.is_full or session.failure is not None or now() >= deadline or session.has_finished:
                 messages = inbox.take(size)
                 if most is None:
                     self._last_batch = len(messages), now()
+                if self._on_handled is not None:
+                    self._unreported = Counter((each.stream, each.partition) for each in messages), now()
                 return messages
             with anyio.CancelScope(deadline=deadline):
                 await inbox.wait_for_change()
+
+    def _report_handled(self, error: BaseException | None) -> None:
+        if self._unreported is not None:
+            (counts, began), self._unreported = self._unreported, None
+            for key, count in counts.items():
+                report(self._on_handled, *key, count, self._settings.router.tasks.now() - began, error)
 
     def _adapt_batch_size(self) -> int:
         length, returned_at = self._last_batch
@@ -290,62 +310,136 @@ class Consumer:
         self._window.on_commit(length, 1, self._settings.router.tasks.now() - returned_at)
         return self._window.batch_records
 
-    # `Client.consumer` calls the remaining methods.
+    # The life of the member.
 
-    async def join(self) -> None:
-        """Join the group. `Client.consumer` calls this; applications do not."""
-        await self._driver.join()
-
-    async def begun(self) -> None:
-        """Wait for the first assignment poll. `Client.consumer` calls this; applications do not.
-
-        The coordinator has then stored the group's start position, so with `start="new"` the group receives
-        every message that is published from now on.
-        """
-        with anyio.move_on_after(self._settings.options.retry_timeout) as limit:
-            await self._driver.begun.wait()
-        if limit.cancelled_caught:
-            logger.warning(
-                "consumer %s: the cluster has not stored the start of group %s yet. If the group is new, it "
-                "may skip what is published until then; see `liftbridge cluster status`",
-                self.id,
-                self.group,
-            )
-        await self._driver.reader.check_period()
-
-    async def leave(self, *, must_store: bool = False) -> None:
-        """Store the final positions and leave the group. Leaving the block calls this.
-
-        Errors are logged. With `must_store`, an error that has left positions unstored is also raised.
-        """
-        self._closed = True
-        await self._driver.leave(must_store=must_store)
-
-    async def _finish(self) -> None:
-        """Stop reading and leave, because the client closes while the block is open."""
-        self._is_client_closing = True
-        self._running.cancel()  # otherwise the next heartbeat would join the group again
-        await self._stopped.wait()
-        await self._driver.leave(must_store=True)
-
-    async def run(self) -> None:
-        """Send heartbeats and read partitions until cancelled. `Client.consumer` runs this."""
+    @asynccontextmanager
+    async def _joined(self) -> AsyncIterator[Consumer]:
+        """Keep the member in its group during the block."""
         settings = self._settings
-        heartbeats = HeartbeatThread(
-            self._driver.membership, settings.router.another, settings.options.blocked_timeout
-        )
+        async with ScopedTask(settings.router.tasks, self._run):
+            await self._call.wait_until_joined()
+            must_store = True
+            try:
+                await self._wait_until_begun()
+                with settings.open_blocks.registered(self._finish), self._spans or nullcontext():
+                    yield self
+            except BaseException as error:
+                must_store = is_orderly(error)
+                self._report_handled(error)
+                self._warn_after_error()
+                raise
+            finally:
+                self._report_handled(None)
+                with anyio.CancelScope(shield=True):
+                    await self.leave(must_store=must_store)
+
+    async def _run(self) -> None:
+        heartbeats = HeartbeatThread(self._settings, self._session)
         try:
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(protected(heartbeats.tick_forever))
-                with self._running:
-                    await self._driver.run()
+                for work in heartbeats.tick_forever, self._store_periodically, self._watch_program:
+                    tasks.start_soon(protected(work))
+                self._session.tasks = tasks
+                await self._call.run()
                 tasks.cancel_scope.cancel()
         finally:
-            self._ended = True
-            self._stopped.set()
-            self._inbox.on_change()
             with anyio.CancelScope(shield=True):
                 await heartbeats.stop()
+
+    async def _wait_until_begun(self) -> None:
+        """Wait for the first assignment. With `start="new"`, the group then gets all later messages."""
+        session = self._session
+        with anyio.move_on_after(self._settings.options.retry_timeout) as waiting:
+            await session.wait_until(lambda: session.has_begun)
+        if not waiting.cancelled_caught:
+            return
+        logger.warning(
+            "consumer %s: the cluster has not stored the start of group %s yet. If the group is new, it "
+            "may skip what is published until then; see `liftbridge cluster status`",
+            self.id,
+            self.group,
+        )
+
+    async def _store_periodically(self) -> None:
+        while interval := self._settings.checkpoint_interval:
+            await anyio.sleep(interval)
+            try:
+                await self._session.store()
+            except RpcError as error:
+                logger.warning("consumer %s: positions are not stored, trying again: %s", self.id, error)
+
+    async def _watch_program(self) -> None:
+        """Report a handler that exceeds `blocked_timeout`. If the program has set that, leave meanwhile."""
+        inbox = self._inbox
+        timeout = self._settings.options.blocked_timeout
+        interval = min(_WATCH_INTERVAL, timeout / 2)
+        steps, stalled_checks, failed_checks = -1, 0, 0
+        while True:
+            await anyio.sleep(interval)
+            inbox.rotate()
+            # A member that cannot continue must not keep its partitions if the program stays in the block.
+            failed_checks = failed_checks + 1 if self._has_failed and self._session.failure else 0
+            if failed_checks * interval >= self._session.consumer_timeout:
+                await self._give_up(f"it has failed: {self._session.failure}")
+                return
+            stalled_checks = stalled_checks + 1 if inbox.steps == steps and inbox.awaits_program else 0
+            steps = inbox.steps if inbox.awaits_program else -1
+            if stalled_checks != math.ceil(timeout / interval) or self._leave_deadline < math.inf:
+                continue
+            cause = (
+                f"the handler has held {inbox.describe_held()} for more than {timeout:g} s (blocked_timeout)"
+            )
+            if isinstance(timeout, DefaultSeconds):
+                text = (
+                    "consumer %s: %s; if it hangs, restart it and give its work a timeout. A Python program "
+                    "can set Options.blocked_timeout to let other members of group %s take over"
+                )
+                logger.warning(text, self.id, cause, self.group)
+                continue
+            text = "consumer %s: %s; leaving group %s until the program requests more"
+            logger.error(text, self.id, cause, self.group)
+            await self._give_up(cause)
+            while inbox.steps == steps:
+                await inbox.progressed.wait()
+            if self._leave_deadline == math.inf:
+                self._call.join_again()
+
+    async def _give_up(self, cause: str) -> None:
+        with suppress(RpcError):  # it is logged
+            await self._leave(anyio.current_time() + self._settings.options.timeout, cause)
+        self._session.lose_all()
+
+    async def _finish(self) -> None:
+        """Leave, because the client closes while the block is open."""
+        self._is_client_closing = True
+        self._inbox.on_change()
+        await self._leave_for_good(must_store=True)
+
+    async def _leave_for_good(self, *, must_store: bool) -> None:
+        """With `must_store`, raise an error that has left positions unstored, unless they are another's."""
+        tasks = self._settings.router.tasks
+        self._leave_deadline = min(self._leave_deadline, tasks.now() + self._settings.options.timeout)
+        try:
+            await self._leave(self._leave_deadline)
+        except RpcError as error:
+            if not must_store or error.code is StatusCode.ABORTED:
+                return
+            if not tasks.loop_has_ended:
+                raise
+            # A loop that ends discards exceptions.
+            fail_at_exit(f"the event loop ended before consumer {self.id} had stored its positions")
+
+    async def _leave(self, deadline: float, cause: str = "") -> None:
+        """Store the positions and leave the group. Logs and raises RpcError if they are not stored."""
+        if self._call.has_left:
+            return
+        try:
+            await self._session.store(deadline)
+        except RpcError as error:
+            logger.warning("consumer %s: the last positions are not stored: %s", self.id, error)
+            raise
+        finally:
+            await self._call.leave(deadline, cause)
 
     def _warn_after_error(self) -> None:
         """Warn a program that seems to expect that an error stores no positions."""
@@ -353,7 +447,7 @@ class Consumer:
             return
         if self._is_client_closing:  # the exception is only how the client ends the block
             return
-        if any(owned.position.is_newer for owned in self._driver.member.owned.values()):
+        if any(owned.position.is_newer for owned in self._session.owned.values()):
             logger.warning(
                 "consumer %s: despite checkpoint_interval=0 and an exception, group %s stores the positions "
                 "of all messages before the current one. If they may be unwritten, use `consumer.batches()`, "

@@ -8,6 +8,7 @@ from typing import Literal
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.subscription import leader_info
+from liftbridge.client.errors import NotFoundError
 from liftbridge.client.values import names_of
 from liftbridge.util.concurrency import visit_all
 
@@ -36,7 +37,12 @@ async def fetch_ends(router: RpcRouter, streams: Sequence[str], timeout: float) 
 
 async def _fetch_stream_ends(router: RpcRouter, stream: str, timeout: float) -> StreamEnds:
     router.forget(stream)
-    info = await router.stream(stream)
+    try:
+        info = await router.stream(stream)
+    except NotFoundError:
+        if stream.endswith("*"):
+            raise ValueError(f'stop="latest" needs names of streams, not the pattern {stream!r}') from None
+        raise
 
     async def end_of(number: int) -> PartitionEnd:
         if info.partitions[number].paused:

@@ -16,13 +16,12 @@ from typing import Any
 
 import anyio
 
-from liftbridge.client._subscribe.responses import Response, decoded
-from liftbridge.client.values import Gap, Message, OnGap
-from liftbridge.protocol.group_partitions import OwnedPartition, Position, Tenure, cursor_before
+from liftbridge.client._subscribe.responses import ReceivedBatch, decoded
+from liftbridge.client.values import Message
+from liftbridge.protocol.group_partitions import OwnedPartition, Tenure, cursor_before
 from liftbridge.util.wakeup import Wakeup
 
 _MAX_BYTES = 64 << 20  # a batch does not wait for more messages than fit into this
-_OVERHEAD_BYTES = 256  # of a delivery, so that the reports of a filter fill the inbox too
 _GRANTED = Tenure.GRANTED  # looking it up would slow down the fast path
 
 PartitionCallback = Callable[[str, int], Any]
@@ -46,8 +45,8 @@ class _Delivery:
     """Consecutive messages of one partition, which are decoded when the first one is taken."""
 
     owned: OwnedPartition
-    position: Position
-    responses: list[Response]
+    batch: ReceivedBatch | None
+    after: int
     end: int
     size: int
     left: int
@@ -59,6 +58,7 @@ class Inbox:
 
     Attributes:
         count: How many messages it has.
+        on_request: Called when the program has taken or handled messages.
     """
 
     def __init__(
@@ -67,21 +67,21 @@ class Inbox:
         automatic: bool,
         on_assign: PartitionCallback | None,
         on_revoke: PartitionCallback | None,
-        on_gap: OnGap | None,
+        on_lost: PartitionCallback | None,
     ) -> None:
         self.automatic = automatic
-        self.missing = 0
+        self.on_request: Callable[[], None] = lambda: None
         self.count = 0
         self._received = 0
         self._requests_and_commits = 0
         self._program_waits = False
         self._changed = Wakeup()
         self._notices: dict[OwnedPartition, Notice] = {}
-        # The position and last offset of each partition with returned messages that are not handled.
-        self._returned: dict[OwnedPartition, tuple[Position, int]] = {}
+        # The offset up to which each partition is returned or skipped, but not handled.
+        self._returned: dict[OwnedPartition, int] = {}
         self._on_assign = on_assign
         self._on_revoke = on_revoke
-        self._on_gap = on_gap
+        self._on_lost = on_lost or on_revoke
         self._deliveries: deque[_Delivery] = deque()
         self._current: _Delivery | None = None  # the first delivery, while `advance` may continue in it
         self._size = 0
@@ -89,8 +89,8 @@ class Inbox:
         self._has_revoked = False
         self._is_busy = False  # the program is working on what was returned
         self._announced: set[OwnedPartition] = set()
-        self._unhandled: set[OwnedPartition] = set()  # those in `_returned` with more than skipped offsets
-        self._waiting_readers: dict[OwnedPartition, Wakeup] = {}
+        # Those in `_returned` with more than skipped offsets, and the offset of their last message.
+        self._unhandled: dict[OwnedPartition, int] = {}
         self._first_at_rotation: OwnedPartition | None = None
         self.progressed = Wakeup()
 
@@ -106,21 +106,43 @@ class Inbox:
         await notice.done.wait()
         return notice.start
 
-    async def deliver(self, owned: OwnedPartition, responses: list[Response], end: int) -> None:
-        """Take messages, and wait until there is room for more. A filter has skipped the rest up to `end`."""
-        count = sum(1 if isinstance(response, bytes) else response.count for response in responses)
-        size = (
-            sum(len(response if isinstance(response, bytes) else response.data) for response in responses)
-            + _OVERHEAD_BYTES
-        )
-        self._deliveries.append(_Delivery(owned, owned.position, responses, end, size, count))
+    def deliver(
+        self, owned: OwnedPartition, batch: ReceivedBatch | None, after: int, end: int, size: int
+    ) -> None:
+        """Take the messages after one offset and up to another. Without a batch, there are none."""
+        count = 0 if batch is None else batch.count
+        self._deliveries.append(_Delivery(owned, batch, after, end, size, count))
         self.count += count
         self._received += count
         self._size += size
         self._changed.wake()
-        if self.is_full:
-            room = self._waiting_readers[owned] = Wakeup()
-            await room.wait()
+
+    def drop(self, owned: OwnedPartition) -> int | None:
+        """Remove the messages of a partition, and return the offset before them if there were any."""
+        if (first := next((each for each in self._deliveries if each.owned is owned), None)) is None:
+            return None
+        self._remove(lambda each: each is owned)
+        taken = len(first.messages) - first.left
+        return first.messages[taken - 1].offset if taken > 0 else first.after
+
+    def drop_all(self) -> None:
+        self._remove(lambda _: True)
+
+    def _remove(self, is_meant: Callable[[OwnedPartition], bool]) -> None:
+        self._current = None
+        self._deliveries = deque(delivery for delivery in self._deliveries if not is_meant(delivery.owned))
+        self.count = sum(delivery.left for delivery in self._deliveries)
+        self._size = sum(delivery.size for delivery in self._deliveries)
+
+    @property
+    def surplus(self) -> int:
+        """The bytes that it holds, unless the program waits for more."""
+        return self._size if self.is_full else 0
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the program has handled everything."""
+        return not (self._deliveries or self._returned or self._notices)
 
     def rotate(self) -> None:
         """Move a partition to the back if it was first at the last call too, so that the others advance."""
@@ -140,7 +162,7 @@ class Inbox:
         return not self._program_waits and bool(self._unhandled or self.count or self._notices)
 
     def describe_held(self) -> str:
-        for owned, (_, offset) in self._returned.items():
+        for owned, offset in self._returned.items():
             if owned in self._unhandled:
                 partition = f"partition {owned.partition} of stream {owned.stream!r}"
                 return f"messages up to offset {offset} of {partition}"
@@ -148,7 +170,6 @@ class Inbox:
 
     async def revoke(self, owned: OwnedPartition) -> None:
         """Wait until the program has finished with a partition. `assign` may not have been called."""
-        self._waiting_readers.pop(owned, None)
         self._has_revoked = True
         self._changed.wake()
         if (notice := self._notices.get(owned)) is not None:
@@ -157,8 +178,11 @@ class Inbox:
             self._notices.pop(owned, None)
         if owned in self._announced:
             self._announced.remove(owned)
-            if self._on_revoke is not None:
-                notice = self._notices[owned] = Notice(self._on_revoke, owned, is_assignment=False)
+            if self._on_revoke is None:  # it may yet be lost
+                while owned in self._unhandled and (self._is_busy or not self.automatic) and not owned.lost:
+                    await self.progressed.wait()
+            if (callback := self._on_lost if owned.lost else self._on_revoke) is not None:
+                notice = self._notices[owned] = Notice(callback, owned, is_assignment=False)
                 self._changed.wake()
                 await notice.done.wait()
         await self._wait_until_unused(owned)
@@ -172,13 +196,8 @@ class Inbox:
             self._forget(owned)
 
     def _forget(self, owned: OwnedPartition) -> None:
-        self._unhandled.discard(owned)
+        self._unhandled.pop(owned, None)
         self._returned.pop(owned, None)
-
-    def on_gap(self, gap: Gap) -> None:
-        self.missing += gap.count
-        if self._on_gap is not None:
-            self._on_gap(gap)
 
     def on_change(self) -> None:
         self.progressed.wake()
@@ -208,36 +227,56 @@ class Inbox:
         self._current = None
         for owned in [notice.owned] if notice and is_revoking else list(self._returned):
             if owned in self._returned:
-                position, offset = self._returned.pop(owned)
-                position.handled = offset
+                owned.position.handled = self._returned.pop(owned)
             if owned in self._unhandled:
-                self._unhandled.remove(owned)
+                del self._unhandled[owned]
                 committed.append(owned)
         self._requests_and_commits += len(committed)
         self.progressed.wake()
+        self.on_request()
         return committed
 
-    def give_back(self, message: Message) -> None:
-        """Count a partition as handled up to just before a returned message, and stop reading it."""
-        for owned, (position, _) in list(self._returned.items()):
-            if owned.key == (message.stream, message.partition):
-                position.handled = cursor_before(message.offset)
-                self._forget(owned)
-                self._has_revoked = True
-                owned.revoke()
+    def commit_up_to(self, owned: OwnedPartition, message: Message) -> bool:
+        """Count a message and the earlier ones of its partition as handled, if they were returned."""
+        position = owned.position
+        if message.offset <= position.handled:
+            return True
+        if message.offset > self._returned.get(owned, -1):
+            return message.offset <= position.stored
+        position.handled = message.offset
+        if message.offset >= self._unhandled.get(owned, -1):
+            position.handled = self._returned[owned]
+            self._current = None
+            self._forget(owned)
+        self._requests_and_commits += 1
         self.progressed.wake()
+        return True
+
+    def give_back(self, message: Message) -> list[OwnedPartition]:
+        """Count a partition as handled up to just before a returned message, even if it is lost."""
+        found = [owned for owned in self._returned if owned.key == (message.stream, message.partition)]
+        self._current = None
+        for owned in found:
+            owned.position.handled = cursor_before(message.offset)
+            self._forget(owned)
+        self.progressed.wake()
+        return found
 
     def next_notice(self) -> Notice | None:
         """Return the oldest notice, which stays until `complete`."""
         notice = next(iter(self._notices.values()), None)
         if notice is not None:
+            if notice.owned.lost and not notice.is_assignment and self._on_lost is not None:
+                notice.callback = self._on_lost
             notice.has_begun = True
         return notice
 
     def complete(self, notice: Notice, result: object) -> None:
         """Take the result of a notice's callback. Raises TypeError and ValueError."""
         if inspect.isawaitable(result):
-            raise TypeError("the synchronous client needs plain functions for on_assign and on_revoke")
+            raise TypeError(
+                "the synchronous client needs plain functions for on_assign and the other callbacks"
+            )
         if notice.is_assignment:
             if result is not None and (not isinstance(result, int) or result < 0):
                 raise ValueError(f"on_assign must return None or the first offset to read, not {result!r}")
@@ -254,9 +293,7 @@ class Inbox:
         self._requests_and_commits += 1
         if self._has_revoked:
             self._has_revoked = False
-            self._deliveries = deque(delivery for delivery in self._deliveries if not delivery.owned.revoked)
-            self.count = sum(delivery.left for delivery in self._deliveries)
-            self._size = sum(delivery.size for delivery in self._deliveries)
+            self._remove(lambda owned: owned.revoked)
         self.take(0)  # passes the deliveries without messages
         self.progressed.wake()
         if self.automatic:
@@ -273,32 +310,31 @@ class Inbox:
             if delivery.left and not count:
                 break
             if not is_revoked:
-                delivery.messages = delivery.messages or decoded(delivery.responses)
+                if delivery.batch is not None and not delivery.messages:
+                    delivery.messages = decoded([delivery.batch])
                 first = len(delivery.messages) - delivery.left
                 taken += delivery.messages[first : first + count]
                 last = delivery.end if count == delivery.left else taken[-1].offset
-                self._returned[delivery.owned] = delivery.position, last
+                self._returned[delivery.owned] = last
                 if count:
-                    self._unhandled.add(delivery.owned)
+                    self._unhandled[delivery.owned] = last
                     self._current = delivery if self.automatic and len(self._returned) == 1 else None
             delivery.left -= count
             self.count -= count
             if not delivery.left:
                 self._size -= self._deliveries.popleft().size
-                if (room := self._waiting_readers.pop(delivery.owned, None)) is not None:
-                    room.wake()
         self._is_busy = bool(taken)
-        while self._waiting_readers and not self.is_full:
-            self._waiting_readers.popitem()[1].wake()
+        self.on_request()
         return taken
 
     def advance(self) -> Message | None:
         """Finish one message and take the next, if both lie inside one delivery. This is the fast path."""
         if (delivery := self._current) is None or delivery.left < 2 or delivery.owned.tenure is not _GRANTED:
             return None
-        delivery.position.handled = self._returned[delivery.owned][1]
+        owned = delivery.owned
+        owned.position.handled = self._returned[owned]
         message = delivery.messages[-delivery.left]
-        self._returned[delivery.owned] = delivery.position, message.offset
+        self._returned[owned] = self._unhandled[owned] = message.offset
         delivery.left -= 1
         self.count -= 1
         return message

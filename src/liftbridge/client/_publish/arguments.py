@@ -18,7 +18,7 @@ PolicyWithAck = Literal[AckPolicy.LEADER, AckPolicy.ALL]
 class PublishToSubjectArguments(TypedDict, total=False):
     """The keyword arguments of `publish_to_subject`, apart from the policy."""
 
-    key: bytes
+    key: bytes | None
     headers: Mapping[str, bytes] | None
     correlation_id: str
     timeout: float | None

@@ -1,7 +1,8 @@
 """Sending of a publisher's messages, each on the call that suits it.
 
 The main call goes to any server. Messages with sequence numbers use a call to their partition's leader
-instead, as long as that works (`calls.py`).
+instead, as long as that works (`calls.py`). A partition switches to that call only when its earlier messages
+are acked, which keeps them in order.
 
 The server reports a rejected message by its correlation id and keeps the call open. A request above its size
 limit, however, ends the whole call, and all messages in flight lose their acks. A large message that is
@@ -20,6 +21,7 @@ import anyio
 import anyio.lowlevel
 
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._publish import per_message
 from liftbridge.client._publish.calls import LeaderPublishCallPool, MainCallState, PublishCall
 from liftbridge.client._publish.encoding import RequestEncoder
 from liftbridge.client._publish.future import PublishFuture
@@ -33,7 +35,6 @@ from liftbridge.client.values import AckPolicy
 
 _WRITE_BYTES = 256 * 1024  # other tasks run after this many bytes of messages
 _BATCH_MESSAGES = 250  # few enough that client and server work on different batches at the same time
-_REQUEST_OVERHEAD = 32  # roughly the bytes that a request adds to a message
 _SAFE_MESSAGE_BYTES = 1 << 20  # safely below the servers' default request limit of 4 MiB
 _MAX_NUMBERED_IN_FLIGHT = 50_000  # servers remember the offsets of a producer's last 65,536 messages
 _NUMBERS_POLL_INTERVAL = 1.0
@@ -113,13 +114,7 @@ class Dispatcher:
 
     def _take(self, largest: int) -> list[PublishFuture]:
         """Dequeue the messages for one write, up to the first one with more than `largest` bytes."""
-        unsent = self._outbox.unsent
-        futures = []
-        size = 0
-        while unsent and size < _WRITE_BYTES and unsent[0].bytes <= largest:
-            futures.append(future := unsent.popleft())
-            size += future.bytes + _REQUEST_OVERHEAD
-        return futures
+        return per_message.take_unsent(self._outbox.unsent, _WRITE_BYTES, largest)
 
     async def _send_unnumbered(self, main: PublishCall, largest: int) -> None:
         """Send the next messages singly on the main call."""
@@ -139,7 +134,7 @@ class Dispatcher:
             if remembering:
                 outbox.fire_and_forget.remember(future)
             outbox.bytes -= future.bytes
-            future.settle(None)
+            per_message.settle(future, None, None, 0)
         outbox.outstanding -= len(futures)
         outbox.fire_and_forget.count_unconfirmed(len(futures))
         self._router.leaders.avoid(self._settings.stream)
@@ -150,16 +145,13 @@ class Dispatcher:
         outbox = self._outbox
         while len(outbox.in_flight) >= _MAX_NUMBERED_IN_FLIGHT:
             await outbox.settled.wait()
-        by_partition: dict[int, list[PublishFuture]] = defaultdict(list)
-        for future in self._take(largest):
-            by_partition[future.partition].append(future)
         now = self._router.tasks.now()
         # Under a quota, the first ack of a batch would have to wait for its last message.
         batch_size = 1 if self._timeouts.is_throttled(now) else _BATCH_MESSAGES
         # Encode everything before the first wait, during which a message could get its result.
         requests: dict[PublishCall, list[bytes]] = defaultdict(list)
         sent: list[PublishFuture] = []
-        for taken in by_partition.values():
+        for taken in per_message.by_partition(self._take(largest)):
             queue = self._route(taken[0])
             futures = queue.hold_behind_gap(taken, now)
             if queue.stopped:

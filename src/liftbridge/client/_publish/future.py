@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 
 import anyio
 
-from liftbridge.client._connections.uplink import Upload
+from liftbridge.client._publish.per_message import PendingMessage
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.values import Ack
 from liftbridge.proto import api_pb2
@@ -35,7 +35,7 @@ logger = logging.getLogger("liftbridge.client")
 class BatchAcks:
     """The acks in the response to a batch. Most programs read few of them, so each is built on demand."""
 
-    __slots__ = ("_committed", "_duplicates", "_received", "_stream", "_subject", "offsets")
+    __slots__ = ("_committed", "_deltas", "_received", "_stream", "_subject", "duplicates", "offsets")
 
     def __init__(self, response: api_pb2.PublishBatchResponse) -> None:
         last = response.ack
@@ -44,10 +44,13 @@ class BatchAcks:
         self._committed = last.commitTimestamp
         # Slices are lists, which are much faster to read than repeated fields.
         self.offsets = response.offsets[:]
-        self._received = list(accumulate(response.timestampDeltas[:]))
-        self._duplicates = response.duplicates[:]
+        self._deltas = response.timestampDeltas
+        self._received: list[int] = []
+        self.duplicates = response.duplicates[:]
 
     def ack(self, index: int, future: PublishFuture) -> Ack:
+        if not self._received:
+            self._received = list(accumulate(self._deltas[:]))
         return Ack(
             self._stream,
             future.partition,
@@ -56,95 +59,54 @@ class BatchAcks:
             future.correlation_id,
             self._received[index],
             self._committed,
-            index in self._duplicates,
+            index in self.duplicates,
         )
 
 
-class PublishFuture:
+class PublishFuture(PendingMessage):
     """The pending result of `Publisher.send`. Await it for the ack, or for None with `AckPolicy.NONE`.
 
     Awaiting raises the errors of `Client.publish`. Any number of tasks may await it, any number of times.
     """
 
-    __slots__ = (
-        "_ack",
-        "_error",
-        "_event",
-        "_index",
-        "bytes",
-        "correlation_id",
-        "deadline",
-        "frame",
-        "give_up",
-        "may_be_stored",
-        "number",
-        "partition",
-        "refused",
-        "seen",
-        "sent",
-        "upload",
-    )
-
-    def __init__(self, correlation_id: str, frame: bytes, partition: int) -> None:
-        self.correlation_id = correlation_id
-        self.frame = frame  # a serialized BatchMessage
-        self.bytes = len(frame)
-        self.partition = partition
-        self.deadline = math.inf
-        self.give_up = math.inf
-        self.number = -1  # sequence number, or -1 until it is assigned
-        self.sent: float | None = None  # when the message was first sent with a sequence number
-        self.refused = False  # the server rejected the message, and it will be resent
-        self.may_be_stored = False  # an earlier attempt may have stored the message
-        self.seen = False
-        self.upload: Upload | None = None  # of the latest attempt
-        self._ack: Ack | BatchAcks | None = None
-        self._error: LiftbridgeError | None = None
-        # The event that waiters block on; replaced by True once the future has a result.
-        self._event: anyio.Event | None | bool = None
+    __slots__ = ()
 
     @property
     def done(self) -> bool:
         """Whether the message was acknowledged or has failed."""
-        return self._event is True
+        return self._is_done
 
     def __await__(self) -> Generator[Any, Any, Result]:
         return self._wait().__await__()
 
     async def _wait(self) -> Ack | None:
-        if self._event is not True:
+        if not self._is_done:
             if self._event is None:
                 self._event = anyio.Event()
-            assert isinstance(self._event, anyio.Event)
             await self._event.wait()
+        return self._outcome()
+
+    def _outcome(self) -> Ack | None:
+        """Return the ack of a future that is done, or raise its error."""
         self.seen = True
         if self._error is not None:
             raise self._error
         return self._built_ack()
 
+    def _is_newly_stored(self) -> bool:
+        """Return True if a batch has stored the message, as no duplicate. This is cheaper than its ack."""
+        return isinstance(self._ack, BatchAcks) and not self._ack.duplicates
+
     def _built_ack(self) -> Ack | None:
-        if isinstance(self._ack, BatchAcks):
-            self._ack = self._ack.ack(self._index, self)
-        return self._ack
+        ack = self._ack
+        if ack is not None and not isinstance(ack, Ack):
+            ack = self._ack = ack.ack(self._index, self)
+        return ack
 
     @property
     def error(self) -> LiftbridgeError | None:
         """The error of a failed message, or None if it succeeded or is still pending."""
         return self._error
-
-    def settle(
-        self, ack: Ack | BatchAcks | None, error: LiftbridgeError | None = None, index: int = 0
-    ) -> None:
-        """Set the result and wake the waiting tasks. Only the publisher calls this."""
-        event = self._event
-        self._event = True
-        self._ack = ack
-        self._index: int = index  # in the batch
-        self._error = error
-        self.frame = b""
-        self.upload = None
-        if event is not None and isinstance(event, anyio.Event):
-            event.set()
 
 
 class UnawaitedFailures:

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import chain
 from operator import itemgetter
 
+from liftbridge.client._publish import per_message
 from liftbridge.client._publish.fire_and_forget import FireAndForgetTracker
 from liftbridge.client._publish.future import BatchAcks, PublishFuture, UnawaitedFailures
 from liftbridge.client._publish.producers import PartitionSendQueue
@@ -84,8 +84,7 @@ class Outbox:
         return queue
 
     def put_in_flight(self, futures: list[PublishFuture]) -> None:
-        for future in futures:
-            self.in_flight[future.correlation_id] = future
+        per_message.put_in_flight(futures, self.in_flight)
 
     # Resending.
 
@@ -154,21 +153,14 @@ class Outbox:
 
     # Results.
 
-    def acknowledge(self, batch: Iterable[tuple[int, PublishFuture]], acks: Ack | BatchAcks) -> None:
-        """Settle stored messages of one partition, given with their indexes, if they are still in flight."""
-        in_flight = self.in_flight
-        futures = []
-        upload = None
-        for index, future in batch:
-            if in_flight.pop(future.correlation_id, None) is not None:
-                upload = future.upload
-                futures.append(future)
-                self.bytes -= future.bytes
-                if future.bytes > self.largest_acked:
-                    self.largest_acked = future.bytes
-                future.settle(acks, None, index)
+    def acknowledge(self, batch: list[PublishFuture], acks: Ack | BatchAcks) -> None:
+        """Settle the stored messages of a batch of one partition, if they are still in flight."""
+        offsets = [0] if isinstance(acks, Ack) else acks.offsets
+        futures, size, largest, upload = per_message.acknowledge(batch, self.in_flight, acks, offsets)
         if not futures:
             return
+        self.bytes -= size
+        self.largest_acked = max(self.largest_acked, largest)
         now = self._now()
         if upload is not None:
             upload.moved_at = now
@@ -195,7 +187,7 @@ class Outbox:
             queue = self.queues[future.partition]
             queue.settle(future)
             self._pass_gap(queue)
-        future.settle(ack, error)
+        per_message.settle(future, ack, error, 0)
         if error is not None:
             self.failures.add(future)
 

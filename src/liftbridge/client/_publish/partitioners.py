@@ -69,12 +69,18 @@ class RoundRobin:
     """A partitioner that cycles through the partitions of each stream. Those without a leader are skipped.
 
     It begins at a random partition, so that programs which publish only a few messages use all of them.
+
+    Args:
+        keyless_only: Send a message that has a key to the partition of that key, so that it stays in order.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, keyless_only: bool = False) -> None:
+        self._keyless_only = keyless_only
         self._counts: dict[str, int] = {}
 
     def __call__(self, stream: str, key: bytes, value: bytes, partitions: int) -> int:
+        if key and self._keyless_only:
+            return partition_of_key(key, partitions)
         if (count := self._counts.get(stream)) is None:
             count = secrets.randbelow(partitions)  # unlike `random`, this ignores the program's seed
         self._counts[stream] = count + 1
@@ -89,6 +95,8 @@ class PartitionChooser:
         self._stream = stream
         self._partitioner = None if partitioner is by_key else partitioner
         self._info: StreamInfo | None = None
+        self.has_partitioner = partitioner is not None
+        self.count_by_key = 0  # the number of partitions, if the key alone chooses among them
         self.is_expired = True  # `refresh` has to precede `choose`
         self.skipped: set[int] = set()  # the offline partitions that round robin leaves out
 
@@ -108,13 +116,13 @@ class PartitionChooser:
         except (UnavailableError, DeadlineExceededError):
             if self._info is None:  # otherwise the messages wait for the end of the outage
                 raise
+        if self._partitioner is None:
+            self.count_by_key = len(self._info.partitions)
         self.is_expired = False
 
     def choose(self, key: bytes, value: bytes) -> int:
         """Return the partition of a message."""
         assert self._info is not None
-        if self._partitioner is None and isinstance(key, bytes):
-            return partition_of_key(key, len(self._info.partitions))  # the usual case needs no checks
         return partition_for(self._info, key, value, self._partitioner)
 
     def update_skipped(self) -> None:

@@ -26,6 +26,7 @@ from liftbridge.client._publish.responses import ResponseHandler
 from liftbridge.client._publish.single import lost_ack
 from liftbridge.client._publish.timeouts import AckTimeouts
 from liftbridge.client._util.background import protected
+from liftbridge.client._util.hooks import report
 from liftbridge.client.errors import (
     AckTimeoutError,
     MessageTooLargeError,
@@ -121,11 +122,13 @@ class PublishPipeline:
                     outage = None
                 if outage is None:
                     outage = RetryBudget(
-                        self._settings.options.retry_timeout, self._settings.options.retry_pause
+                        self._settings.options.publisher_retry_timeout, self._settings.options.retry_pause
                     )
                 if not await outage.wait():
                     self._outbox.fail_all(error)
                     outage = None
+                else:
+                    report(self._settings.options.on_retry, "publisher", error)
 
     async def _serve_call(self) -> None:
         """Serve one main call. Raise the RpcError that ends it, unless the peer only turns down batches."""

@@ -19,11 +19,11 @@ from collections.abc import Callable
 
 from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._publish.future import PublishFuture
+from liftbridge.client._publish.per_message import number_messages, split_into_batches
 
 # The protobuf encoding of `producer`, `number`, `unacked` and `age`, which is alike in all requests.
 _FIELDS = struct.Struct("<HQHQHIHI")
 _TAGS = (0x3EC9, 0x3ED1, 0x3EDD, 0x3EE5)
-_MAX_BATCH_BYTES = 128 * 1024  # a larger message is a batch of its own
 
 # Seconds that an idle producer is reused. Servers remember a producer for at least two minutes.
 _MAX_IDLE_SECONDS = 60.0
@@ -168,9 +168,8 @@ class PartitionSendQueue:
 
     def fields(self, future: PublishFuture, now: float) -> bytes:
         """Return the sequence number fields for a message that is being sent, numbering it if necessary."""
-        self._last = future
-        sent = self._begin(future, now) if future.sent is None else future.sent
-        return self._producer.fields(future.number, future.number - self._acked, now - sent)
+        self._begin([future], now)
+        return self._fields_of(future, now)
 
     def batches(
         self, futures: list[PublishFuture], now: float, max_messages: int
@@ -179,37 +178,16 @@ class PartitionSendQueue:
 
         The server derives the fields of the others, so a batch has consecutive numbers and only one age.
         """
-        batches = []
-        batch: list[PublishFuture] = []
-        next_number = -1
-        batch_sent = now
-        size = 0
-        for future in futures:
-            sent = self._begin(future, now) if future.sent is None else future.sent
-            number = future.number
-            size += future.bytes
-            if (
-                number != next_number
-                or sent != batch_sent
-                or size > _MAX_BATCH_BYTES
-                or len(batch) == max_messages
-            ):
-                batch = []
-                batch_sent = sent
-                size = future.bytes
-                batches.append((batch, self._producer.fields(number, number - self._acked, now - sent)))
-            batch.append(future)
-            next_number = number + 1
-        self._last = futures[-1]
-        return batches
+        self._begin(futures, now)
+        return [(each, self._fields_of(each[0], now)) for each in split_into_batches(futures, max_messages)]
 
-    def _begin(self, future: PublishFuture, now: float) -> float:
-        """Record the first attempt that may store a message, and return its time."""
-        if future.number < 0:
-            future.number = self._producer.next
-            self._producer.next += 1
-        future.sent = now
-        return now
+    def _begin(self, futures: list[PublishFuture], now: float) -> None:
+        self._producer.next = number_messages(futures, self._producer.next, now)
+        self._last = futures[-1]
+
+    def _fields_of(self, future: PublishFuture, now: float) -> bytes:
+        assert future.sent is not None
+        return self._producer.fields(future.number, future.number - self._acked, now - future.sent)
 
     def settle(self, future: PublishFuture) -> None:
         """Record that a message has its result and will not be resent."""

@@ -1,7 +1,8 @@
 """The pipelined publisher, which sends many messages over one call without waiting for each ack.
 
-`Publisher` encodes messages and puts them into its outbox (`outbox.py`). The tasks of `pipeline.py` keep a
-call open (`calls.py`), on which `dispatcher.py` sends the messages and `responses.py` settles them.
+`Publisher` encodes messages (`per_message.py`) and puts them into its outbox (`outbox.py`). The tasks of
+`pipeline.py` keep a call open (`calls.py`), on which `dispatcher.py` sends the messages and `responses.py`
+settles them.
 
 Invariants:
 - A partition's messages are sent in the order of `send`. After a failure, unacknowledged ones are resent
@@ -26,10 +27,11 @@ from liftbridge.client._publish.expected_offsets import require_offset_checks
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client._publish.outbox import Outbox, PublisherSettings
 from liftbridge.client._publish.partitioners import PartitionChooser, Partitioner
+from liftbridge.client._publish.per_message import MessageIntake
 from liftbridge.client._publish.pipeline import PublishPipeline
 from liftbridge.client._util.background import protected
 from liftbridge.client._util.exit_status import fail_at_exit
-from liftbridge.client.errors import ClientClosedError, Reason, UnknownOutcomeError
+from liftbridge.client.errors import Reason, UnknownOutcomeError
 from liftbridge.client.options import Options
 from liftbridge.client.values import AckPolicy, Outgoing
 
@@ -58,24 +60,23 @@ class Publisher:
             raise ValueError("max_in_flight, max_bytes and ack_timeout must be positive")
         self._router = router
         self._settings = PublisherSettings(stream, options, policy, ack_timeout, retry_timeout, at_least_once)
-        self._stream_checks_offsets = False
-        self._has_partitioner = partitioner is not None
         self._partitions = PartitionChooser(router, stream, partitioner)
         self._outbox = Outbox(self._settings, numbered=numbered)
         self._encoder = RequestEncoder(stream, policy)
         self._pipeline = PublishPipeline(
             router, self._settings, self._outbox, self._partitions, self._encoder
         )
-        self._max_in_flight = max_in_flight
-        self._max_bytes = max_bytes
-        self._closed = False
+        self._intake = MessageIntake(
+            self._outbox, self._partitions, self._encoder.messages, max_in_flight, max_bytes
+        )
         self._has_abandoned_messages = False
+        self._close_reason = ""
 
     async def send(
         self,
         value: bytes,
         *,
-        key: bytes = b"",
+        key: bytes | None = b"",
         headers: Mapping[str, bytes] | None = None,
         partition: int | None = None,
         expected_offset: int = -1,
@@ -97,18 +98,13 @@ class Publisher:
             InvalidArgumentError: There is an expected offset, but the stream does not check offsets.
             ClientClosedError: The publisher is closed.
         """
-        if expected_offset != -1 and not self._stream_checks_offsets:
-            await require_offset_checks(self._router, self._settings.stream, expected_offset)
-            self._stream_checks_offsets = True  # the server refuses the messages if that changes
-        if self._is_full():
-            await self._wait_for_room()
-        if partition is None:
-            partition = 0
-            if key or self._has_partitioner:
-                if self._partitions.is_expired:
-                    await self._partitions.refresh()
-                partition = self._partitions.choose(key, value)
-        return self._enqueue(value, key, headers, partition, expected_offset)
+        if key is None:
+            key = b""
+        future: PublishFuture | None = self._intake.add(value, key, headers, partition, expected_offset)
+        while future is None:
+            await self._make_ready(key, partition, expected_offset)
+            future = self._intake.add(value, key, headers, partition, expected_offset)
+        return future
 
     async def send_batch(self, messages: Iterable[bytes | Outgoing]) -> list[PublishFuture]:
         """Queue many messages for sending, waiting whenever `max_in_flight` or `max_bytes` is reached.
@@ -122,24 +118,21 @@ class Publisher:
         Raises:
             LiftbridgeError: As in `send`. The messages before the failing one are still sent.
         """
+        self._intake.take_staged()
         futures: list[PublishFuture] = []
         for message in messages:
-            if self._is_full():
-                await self._wait_for_room()
             if isinstance(message, Outgoing):
                 value, key, headers, partition = message
+                if key is None:
+                    key = b""
             else:
                 value = message
                 key = b""
                 headers = None
                 partition = None
-            if partition is None:
-                partition = 0
-                if key or self._has_partitioner:
-                    if self._partitions.is_expired:
-                        await self._partitions.refresh()
-                    partition = self._partitions.choose(key, value)
-            futures.append(self._enqueue(value, key, headers, partition, -1))
+            while (future := self._intake.add(value, key, headers, partition, -1)) is None:
+                await self._make_ready(key, partition, -1)
+            futures.append(future)
         return futures
 
     async def flush(self) -> None:
@@ -151,7 +144,8 @@ class Publisher:
             LiftbridgeError: The first error of a message whose future was not awaited.
         """
         while True:
-            while self.outstanding:
+            self._intake.take_staged()
+            while self._outbox.outstanding:
                 await self._outbox.settled.wait()
             if self._settings.policy is not AckPolicy.NONE or not self._pipeline.has_call:
                 break
@@ -165,7 +159,7 @@ class Publisher:
     @property
     def outstanding(self) -> int:
         """The number of messages that are neither acknowledged nor failed."""
-        return self._outbox.outstanding
+        return len(self._intake.staged) + self._outbox.outstanding
 
     @property
     def maybe_lost(self) -> int:
@@ -174,34 +168,25 @@ class Publisher:
 
     async def _finish(self) -> None:
         """Stop accepting messages, so that other tasks cannot prolong the wait, and then flush."""
-        self._closed = True
+        self._intake.is_closed = True
         await self.flush()
 
-    def _is_full(self) -> bool:
-        outbox = self._outbox
-        if outbox.outstanding < self._max_in_flight and outbox.bytes < self._max_bytes:
-            return False
-        count = outbox.outstanding - min(outbox.stranded, self._max_in_flight)
-        size = outbox.bytes - min(outbox.stranded_bytes, self._max_bytes)
-        return count >= self._max_in_flight or size >= self._max_bytes
-
-    async def _wait_for_room(self) -> None:
-        while self._is_full() and not self._closed:
+    async def _make_ready(self, key: bytes, partition: int | None, expected: int) -> None:
+        """Wait for room, and look up what a message needs."""
+        if expected != -1 and not self._intake.stream_checks_offsets:
+            await require_offset_checks(self._router, self._settings.stream, expected)
+            self._intake.stream_checks_offsets = True  # the server refuses the messages if that changes
+        self._intake.take_staged()
+        while self._intake.is_full() and not self._intake.is_closed:
             await self._outbox.settled.wait()
+        if partition is None and (key or self._partitions.has_partitioner) and self._partitions.is_expired:
+            await self._partitions.refresh()
 
-    def _enqueue(
-        self, value: bytes, key: bytes, headers: Mapping[str, bytes] | None, partition: int, expected: int
-    ) -> PublishFuture:
-        if self._closed:
-            raise ClientClosedError("the publisher is closed: use it inside its `async with` block")
-        future = self._encoder.message(value, key, headers, partition, expected)
-        outbox = self._outbox
-        if not outbox.unsent:
-            outbox.work.wake()
-        outbox.unsent.append(future)
-        outbox.outstanding += 1
-        outbox.bytes += future.bytes
-        return future
+    def _take_or_fail_staged(self) -> None:
+        if self._close_reason:  # the publisher was closed while another thread encoded a message
+            self.close(self._close_reason)
+        else:
+            self._intake.take_staged()
 
     async def run(self) -> None:
         """Send queued messages until cancelled. `Client.publisher` runs this; applications do not."""
@@ -218,7 +203,9 @@ class Publisher:
 
     def close(self, reason: str) -> None:
         """Stop accepting messages and fail the outstanding ones. Leaving the block calls this."""
-        self._closed = True
+        self._intake.is_closed = True
+        self._close_reason = reason
+        self._intake.take_staged()
         self._outbox.failures.stop_logging()
         self._outbox.fire_and_forget.call_broke(reason)
         if self._outbox.last_refusal:

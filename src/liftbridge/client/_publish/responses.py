@@ -24,6 +24,7 @@ from liftbridge.client._publish.single import (
     unknown_outcome,
 )
 from liftbridge.client._publish.timeouts import AckTimeouts
+from liftbridge.client._util.hooks import report
 from liftbridge.client.errors import (
     IncorrectOffsetError,
     MessageTooLargeError,
@@ -99,6 +100,8 @@ class ResponseHandler:
         response = _decode_response(raw)
         ack = response.ack
         future = self._outbox.in_flight.get(response.correlationId or ack.correlationId)
+        if future is not None and self._settings.options.on_published is not None:
+            self._report([future], response.asyncError if response.HasField("asyncError") else None)
         if future is None:  # a late response, a quota delay notice, or a fire-and-forget rejection
             if response.HasField("delay"):
                 self._timeouts.on_quota_delay(
@@ -110,11 +113,14 @@ class ResponseHandler:
             self._on_refusal(call, future, response.asyncError)
         else:
             self._main.has_ack = True
-            self._outbox.acknowledge([(0, future)], ack_of(ack, future.partition))
+            self._outbox.acknowledge([future], ack_of(ack, future.partition))
 
     def _on_batch_response(self, call: PublishCall, raw: bytes) -> None:
         response = _decode_batch_response(raw)
         batch = call.unanswered.pop(response.correlationId, None)
+        if batch is not None and self._settings.options.on_published is not None:
+            refusal = response.refusals[0].error if response.refusals else None
+            self._report(batch, response.error if response.HasField("error") else refusal)
         if batch is None:  # a late response, or a quota delay notice
             if response.HasField("delay"):
                 delayed = call.unanswered.get(response.delay.correlationId)
@@ -123,7 +129,7 @@ class ResponseHandler:
         elif len(batch) == 1 and (ack := response.ack).correlationId == batch[0].correlation_id:
             # This is the message's own ack, which is quicker to read than the lists.
             self._main.has_ack = True
-            self._outbox.acknowledge(enumerate(batch), ack_of(ack, batch[0].partition))
+            self._outbox.acknowledge(batch, ack_of(ack, batch[0].partition))
         elif self._acknowledge_batch(batch, response) < len(batch):
             errors = {index: refusal.error for refusal in response.refusals for index in refusal.indexes}
             if response.HasField("error"):
@@ -132,15 +138,23 @@ class ResponseHandler:
                 if index in errors and future.correlation_id in self._outbox.in_flight:
                     self._on_refusal(call, future, errors[index])
 
+    def _report(self, request: list[PublishFuture], error: api_pb2.PublishAsyncError | None) -> None:
+        """Tell the hook of an answered request. Only messages with sequence numbers record their time."""
+        sent = request[0].sent
+        report(
+            self._settings.options.on_published,
+            self._settings.stream,
+            len(request),
+            sum(future.bytes for future in request),
+            0.0 if sent is None else anyio.current_time() - sent,
+            None if error is None else self._refusal_of(error),
+        )
+
     def _acknowledge_batch(self, batch: list[PublishFuture], response: api_pb2.PublishBatchResponse) -> int:
         """Settle the stored messages of a batch, and return their number."""
         acks = BatchAcks(response)
         count = len(acks.offsets) - acks.offsets.count(-1)
-        if count == len(batch):
-            self._outbox.acknowledge(enumerate(batch), acks)
-        else:
-            stored = [(index, batch[index]) for index, offset in enumerate(acks.offsets) if offset >= 0]
-            self._outbox.acknowledge(stored, acks)
+        self._outbox.acknowledge(batch, acks)
         if count:
             self._main.has_ack = True
         return count

@@ -23,6 +23,7 @@ from liftbridge.client._connections.retries import TRANSIENT, RetryBudget, is_te
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._publish.partitioners import Partitioner, partition_for, stream_to_partition
 from liftbridge.client._publish.producers import ProducerPool
+from liftbridge.client._util.hooks import report
 from liftbridge.client.errors import (
     AckTimeoutError,
     ConflictError,
@@ -94,6 +95,7 @@ class UnarySender:
         policy: AckPolicy,
         timeout: float | None,
         at_least_once: bool,
+        count: int = 1,
     ) -> Ack | None:
         """Send a publish or an append with a sequence number, so that it is safe to retry."""
         options = self._options
@@ -103,6 +105,7 @@ class UnarySender:
             producer = self._producers.take(stream, partition, now())
         attempt_timeout = timeout or options.ack_timeout
         may_retry = at_least_once or (producer is not None and timeout is None)
+        began = 0.0 if options.on_published is None else now()
         try:
             ack = await publish_one(
                 self._router,
@@ -116,14 +119,18 @@ class UnarySender:
                 fields=None if producer is None else producer.next_fields(),
                 stream=stream,
                 method=method,
+                on_retry=options.on_retry,
             )
-        except ConflictError as error:
+        except RpcError as error:
+            report(options.on_published, stream, count, len(request), now() - began, error)
             # Conflicts are routine, and the leader has to remember every new producer for minutes.
-            if producer is not None and not error.cut_off:
+            if isinstance(error, ConflictError) and producer is not None and not error.cut_off:
                 self._producers.put_back(stream, partition, producer, now())
             raise
         if producer is not None:
             self._producers.put_back(stream, partition, producer, now())
+        if options.on_published is not None:
+            report(options.on_published, stream, count, len(request), now() - began, None)
         return ack
 
 
@@ -142,6 +149,7 @@ async def publish_one(
     stream: str | None = None,
     method: str = "Publish",
     excludes_upload: bool = False,
+    on_retry: Callable[[str, BaseException], object] | None = None,
 ) -> Ack | None:
     """Publish a message and wait for its ack. Raises the errors of `Client.publish`.
 
@@ -204,6 +212,7 @@ async def publish_one(
             )
             final.cut_off = may_be_stored
             raise final from failure
+        report(on_retry, method, failure)
         began = anyio.current_time()
         left = retries.left
 

@@ -18,6 +18,7 @@ import anyio
 
 from liftbridge.client._connections.uplink import Upload
 from liftbridge.client._publish.future import PublishFuture
+from liftbridge.client._publish.per_message import start_timeouts
 from liftbridge.protocol.names import DELAYS_HEADER
 
 REPORT_DELAYS = {DELAYS_HEADER: "1"}
@@ -40,13 +41,7 @@ class AckTimeouts:
         """Start the timeouts of messages that are about to be sent together."""
         upload = Upload(now)
         self._uploads.append(upload)
-        deadline = now + self._ack_timeout
-        give_up = now + self._retry_timeout
-        for future in futures:
-            future.upload = upload
-            future.deadline = deadline
-            if future.give_up > give_up:
-                future.give_up = give_up
+        start_timeouts(futures, upload, now + self._ack_timeout, now + self._retry_timeout)
         return upload
 
     def extend(self, in_flight: Collection[PublishFuture]) -> None:

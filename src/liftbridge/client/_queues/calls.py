@@ -22,6 +22,7 @@ from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._connections.silence import response_limit
 from liftbridge.client._queues.holdings import PartitionJobTracker
 from liftbridge.client._util.background import protected
+from liftbridge.client._util.hooks import report
 from liftbridge.client.errors import (
     NotFoundError,
     Reason,
@@ -96,6 +97,7 @@ class ReconnectingWorkerCall:
             except RpcError as error:
                 self.fault = error
                 await self._raise_if_permanent(error, was_live=self._end_call())
+                report(self._options.on_retry, "worker", error)
             else:
                 self._end_call()
             if self._served_at is not None and self._served_at > began + _STABLE_UPTIME:

@@ -103,7 +103,7 @@ class CreditAllocator:
                 every partition.
         """
         usable = [each for each in self.partitions if now < each.valid_until]
-        reserved = sum([len(each.reserve) for each in usable])
+        reserved = sum([each.prefetched for each in usable])
         target = self._prefetch_target(waiting, now)
         if reserved > waiting + _RESERVE_TOLERANCE * target:
             slow = not target and max(self.duration, now - self.started_at) > self._stall_seconds

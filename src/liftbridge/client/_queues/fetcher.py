@@ -3,7 +3,8 @@
 The leader counts a delivery towards `max_deliver` only when the worker notifies it that the job has started.
 A job that crashed the process before this start notice was sent would be redelivered forever, so `take` waits
 until the notice is written to the socket. For very short jobs, that wait would take longer than the job
-itself. Their notices are therefore batched every 2 ms, unless the job is a redelivery.
+itself. Their notices are therefore batched every 2 ms, or 10 ms for those of `loans.py`, unless the job is a
+redelivery.
 
 Invariants:
 - When the block exits, every started job has a result, and the leaders were given time to store it. If they
@@ -16,7 +17,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from time import monotonic
 
@@ -28,13 +29,14 @@ from liftbridge.client._queues.calls import ReconnectingWorkerCall
 from liftbridge.client._queues.credit import CreditAllocator
 from liftbridge.client._queues.holdings import JobDelivery, JobResult, PartitionJobTracker
 from liftbridge.client._queues.leases import LeaseRenewalThread, poll_interval
+from liftbridge.client._queues.loans import JobLoan
 from liftbridge.client._queues.outcomes import is_shutdown, reason_of
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._tracing.tracing import spans_of
 from liftbridge.client._util.background import ScopedTask, protected
 from liftbridge.client._util.endings import is_orderly
 from liftbridge.client._util.exit_status import fail_at_exit
-from liftbridge.client._util.partition_order import in_order_of_reader
+from liftbridge.client._util.hooks import report
 from liftbridge.client.errors import (
     ClientClosedError,
     JobLostError,
@@ -45,6 +47,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import Options
 from liftbridge.client.values import StreamInfo
 from liftbridge.proto import queue_pb2
+from liftbridge.protocol.partition_order import in_order_of_reader
 from liftbridge.util.wakeup import Wakeup
 
 logger = logging.getLogger("liftbridge.client")
@@ -53,6 +56,7 @@ logger = logging.getLogger("liftbridge.client")
 _SHORT_JOB_SECONDS = 0.0005
 # The longest that the start notifications of short jobs are held back for batching.
 _NOTICE_BATCH_SECONDS = 0.002
+_LOAN_SECONDS = 0.01  # the same for lent jobs, which also have to wait for a switch of threads
 _STARTUP_WAIT = 1.0  # seconds to wait for the other leaders once one has responded
 _CLIENT_CLOSED = "the client of the worker is closed"
 _LEFT_WITHOUT_RESULT = "the worker left its `queue` block without giving the job a result"
@@ -83,6 +87,7 @@ class WorkerJobFetcher:
     ) -> None:
         self._router = router
         self._options = options
+        self._on_handled = options.on_handled
         self._watch = watch
         self.opening = opening
         self.credit = CreditAllocator(max_reserve)
@@ -162,9 +167,33 @@ class WorkerJobFetcher:
             raise ClientClosedError(_CLIENT_CLOSED)
         return None
 
-    def finish(self, job: JobDelivery, error: BaseException | None) -> None:
-        """Record a handler's success or error as its job's result, unless the handler has set one itself."""
-        self.credit.update_duration(monotonic() - job.began)
+    def lend(self, job: JobDelivery, on_recall: Callable[[JobDelivery], None]) -> JobLoan | None:
+        """Return short jobs with which the thread that runs `job` may continue, if there are any.
+
+        `on_recall` gets the job that the thread is running when the loan ends.
+        """
+        holdings, credit = job.holdings, self.credit
+        is_observed = self.spans is not None or self._on_handled is not None  # these need each job's times
+        if is_observed or credit.duration >= _SHORT_JOB_SECONDS or not holdings.reserve or self._waiting:
+            return None
+
+        def recalled(current: JobDelivery) -> None:
+            credit.started_at = max(credit.started_at, current.began)
+            if holdings.reserve:
+                self._offer(holdings, len(holdings.reserve))
+            on_recall(current)
+
+        count = int(_NOTICE_BATCH_SECONDS / max(credit.duration, 1e-6))
+        return JobLoan(job, count, min(job.began + _LOAN_SECONDS, holdings.valid_until), recalled)
+
+    def finish(self, job: JobDelivery, error: BaseException | None, seconds: float | None = None) -> None:
+        """Record a handler's success or error as its job's result, unless the handler has set one itself.
+
+        `seconds` is the time that the handler took, if that is less than the time since the job's start.
+        """
+        self.credit.update_duration(monotonic() - job.began if seconds is None else seconds)
+        if self._on_handled is not None:
+            self._report_handled(job, error)
         if error is None:
             job.holdings.finish(job, JobResult.DONE)
         else:
@@ -177,12 +206,16 @@ class WorkerJobFetcher:
     ) -> None:
         """Set a job's result, and wait until the leader has stored it. Raises the errors that `Job` lists."""
         self._router.tasks.check_loop()
+        job.holdings.recall_loans()
         if job.result is JobResult.RELEASE:
             raise ClientClosedError(
                 f"{job} was given back when its worker ended: finish it inside the block of `client.queue`"
             )
         if job.result is not None and job.result is not result:
             raise ValueError(f"{job} has the result {job.result.value!r} already")
+        if self._on_handled is not None:
+            is_done = result is JobResult.DONE
+            self._report_handled(job, None if is_done else LiftbridgeError(f"{result.value}: {reason}"))
         job.holdings.finish(job, result, reason, after_ms)
         if self.spans is not None:
             self.spans.end(job)
@@ -200,9 +233,16 @@ class WorkerJobFetcher:
         if job.lost:
             raise JobLostError(_lost_job_text(job))
 
+    def _report_handled(self, job: JobDelivery, error: BaseException | None) -> None:
+        if job.result is None:  # otherwise the handler has set the result, which was reported then
+            seconds = monotonic() - job.began
+            report(self._on_handled, job.holdings.stream, job.holdings.partition, 1, seconds, error)
+
     def stop(self) -> None:
         """Stop starting jobs, and release the prefetched ones."""
         self.stopped = True
+        for holdings in self.credit.partitions:
+            holdings.recall_loans()
         self._rebalance_credit()
         self._wake(len(self._sleepers))
 
@@ -271,6 +311,12 @@ class WorkerJobFetcher:
         self._waiting_since = monotonic()
         self._batch_end = self._waiting_since + _NOTICE_BATCH_SECONDS
 
+    def _offer(self, holdings: PartitionJobTracker, count: int) -> None:
+        """Let `take` find `count` more jobs in a partition's reserve."""
+        if holdings not in self._ready:
+            self._ready.append(holdings)
+        self._wake(count)
+
     def _wake(self, count: int) -> None:
         for _ in range(min(count, len(self._sleepers))):
             self._sleepers.popleft().set()
@@ -321,9 +367,7 @@ class WorkerJobFetcher:
         elif was_usable:  # other responses may have waited for jobs
             self.credit.update_patience(now - holdings.heard_at)
         if holdings.reserve:
-            if holdings not in self._ready:
-                self._ready.append(holdings)
-            self._wake(arrived if was_usable else len(holdings.reserve))
+            self._offer(holdings, arrived if was_usable else len(holdings.reserve))
         if not was_usable:
             self._changed.wake()
         if not was_usable or arrived > self._waiting:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import enum
 import math
 from collections import deque
+from collections.abc import Callable
 from itertools import repeat
 
 from liftbridge.proto import queue_pb2
@@ -69,6 +70,7 @@ class PartitionJobTracker:
 
     Attributes:
         running: The number of started jobs without a result.
+        loans: The number of prefetched jobs in each loan (`loans.py`), by the function that recalls it.
         offer: The unused credit: how many more jobs the leader may send.
         active_at: When the leader last sent jobs, or got credit after having none.
         heard_at: The send time of the newest request that the leader has acknowledged.
@@ -84,6 +86,7 @@ class PartitionJobTracker:
         self.reserve: deque[JobDelivery] = deque()
         self.started: dict[int, JobDelivery] = {}
         self.running = 0
+        self.loans: dict[Callable[[], None], int] = {}
         self.offer = 0
         self.active_at = self.heard_at = self.valid_until = -math.inf
         self.reserve_seconds = 1.0
@@ -138,6 +141,14 @@ class PartitionJobTracker:
         if not self.dirty:
             self.mark_dirty()
 
+    @property
+    def prefetched(self) -> int:
+        return len(self.reserve) + sum(self.loans.values())
+
+    def recall_loans(self) -> None:
+        for recall in reversed(list(self.loans)):  # which restores the order of the reserve
+            recall()
+
     def ask(self, count: int, now: float) -> None:
         """Grant the leader credit for `count` more jobs."""
         if not self.offer:
@@ -181,6 +192,7 @@ class PartitionJobTracker:
 
     def disconnect(self) -> None:
         """Reset the state after a call has ended, so that the next call resends all unconfirmed results."""
+        self.recall_loans()
         self.reserve.clear()
         self.offer = self.sequence = self._withdrawn = 0
         self.valid_until = -math.inf
@@ -203,7 +215,7 @@ class PartitionJobTracker:
             sequence=self.sequence,
             start=[job.offset for job in self._begun if job.result is not DONE and not job.lost],
             done=done_offsets,
-            credit=min(self.running + len(self.reserve) + self.offer, _MAX_CREDIT),
+            credit=min(self.running + self.prefetched + self.offer, _MAX_CREDIT),
             extend=self._extend,
             unhurried=bool(done_offsets) and not (self.awaiting or self._failed),
         )
@@ -251,6 +263,7 @@ class PartitionJobTracker:
         self.settling.wake()
 
     def _lose(self, offsets: set[int]) -> list[JobDelivery]:
+        self.recall_loans()
         self.reserve = deque(job for job in self.reserve if job.offset not in offsets)
         lost = [self.started.pop(offset) for offset in offsets if offset in self.started]
         for job in (*lost, *(job for job in self._released if job.offset in offsets)):

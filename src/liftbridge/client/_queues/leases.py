@@ -8,6 +8,8 @@ connection. This also covers connections that died silently. While the calls wor
 A handler that blocks the event loop cannot be cancelled. Once a job exceeds its timeout, the thread therefore
 lets the lease expire, and the leader fails this worker's jobs.
 
+Since it runs whatever the handlers do, the thread also reports those that seem to hang.
+
 Invariant: the thread never modifies `PartitionJobTracker`. Leaders report lost jobs on the `Work` calls.
 """
 
@@ -22,6 +24,7 @@ import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._queues.calls import ReconnectingWorkerCall
+from liftbridge.client._queues.holdings import JobDelivery
 from liftbridge.client._queues.outcomes import CLEANUP_SECONDS
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.proto import queue_pb2
@@ -33,6 +36,7 @@ _TAKEOVER_FRACTION = 0.4  # fraction of `reserve_seconds` after which the thread
 _EXTEND_FRACTION = 0.25  # fraction of `reserve_seconds` between two extensions
 _FIRST_EXTEND_TIMEOUT = 1.5  # short enough to retry with a new leader if the old one hangs
 _MAX_EXTEND_TIMEOUT = 6.0
+_SLOW_JOB_SECONDS = 60.0
 
 
 def poll_interval(opening: queue_pb2.Open) -> float:
@@ -56,6 +60,7 @@ class LeaseRenewalThread:
         self._calls = calls
         self._stopping = threading.Event()
         self._extending: set[ReconnectingWorkerCall] = set()
+        self._slow: set[JobDelivery] = set()
         self._thread = threading.Thread(target=self._run, name=f"leases of {opening.worker}", daemon=True)
         self._thread.start()
 
@@ -67,6 +72,7 @@ class LeaseRenewalThread:
 
     def _run(self) -> None:
         while not self._stopping.wait(self._interval):
+            self._report_slow_jobs()
             if self._neglected():
                 try:
                     anyio.run(self._take_over, backend="asyncio")
@@ -75,14 +81,25 @@ class LeaseRenewalThread:
                     logger.info("no lease could be extended: %s", error)
 
     def _neglected(self) -> list[ReconnectingWorkerCall]:
-        calls = list(self._calls.values())
-        neglected = [call for call in calls if _is_neglected(call)]
-        return [] if neglected and self._has_overdue_job(calls) else neglected
+        neglected = [call for call in list(self._calls.values()) if _is_neglected(call)]
+        if neglected and self._running_since(monotonic() - self._job_timeout() - CLEANUP_SECONDS):
+            return []
+        return neglected
 
-    def _has_overdue_job(self, calls: list[ReconnectingWorkerCall]) -> bool:
-        latest = monotonic() - self._job_timeout() - CLEANUP_SECONDS
-        jobs = (job for call in calls for job in call.holdings.started.copy().values())
-        return any(job.result is None and job.began < latest for job in jobs)
+    def _running_since(self, latest: float) -> list[JobDelivery]:
+        jobs = (job for call in list(self._calls.values()) for job in call.holdings.started.copy().values())
+        return [job for job in jobs if job.result is None and job.began < latest]
+
+    def _report_slow_jobs(self) -> None:
+        slow = set(self._running_since(monotonic() - _SLOW_JOB_SECONDS))
+        for job in slow - self._slow:
+            logger.warning(
+                "%s has been running for %g s; no other worker gets it meanwhile, so give `work` a `timeout` "
+                "if its handler can hang",
+                job,
+                _SLOW_JOB_SECONDS,
+            )
+        self._slow = slow
 
     async def _take_over(self) -> None:
         """Extend leases until the event loop's `Work` calls recover or the thread is stopped."""
@@ -93,6 +110,7 @@ class LeaseRenewalThread:
                     self._extending.add(call)
                     tasks.start_soon(self._extend_while_neglected, router, call)
                 await anyio.sleep(self._interval)
+                self._report_slow_jobs()
             tasks.cancel_scope.cancel()
 
     async def _extend_while_neglected(self, router: RpcRouter, call: ReconnectingWorkerCall) -> None:

@@ -20,17 +20,17 @@ from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._util.endings import OpenBlocks
 from liftbridge.client.options import Options
 from liftbridge.proto import queue_pb2
+from liftbridge.protocol.queue_settings import MAX_DELIVER, MAX_RETRY_DELAY_MS
 from liftbridge.util.sigterm import SIGTERM
 
-_WEEK = 7 * 86_400
 _BOUNDS: dict[str, tuple[float, float]] = {
     "concurrency": (1, 5_000),
     "grace": (0, math.inf),
     "lease": (1, 3_600),
-    "max_deliver": (1, 1_000_000),
-    "max_retry_delay": (0.001, _WEEK),
+    "max_deliver": (1, MAX_DELIVER),
+    "max_retry_delay": (0.001, MAX_RETRY_DELAY_MS // 1000),
     "reserve": (0, 2_000),
-    "retry_delay": (0.001, _WEEK),
+    "retry_delay": (0.001, MAX_RETRY_DELAY_MS // 1000),
     "timeout": (0.01, math.inf),
 }
 
@@ -145,7 +145,7 @@ class ClientWorkQueueMixin:
         `stop`, Ctrl-C or a cancellation. The worker keeps waiting while no server is reachable.
 
         `max_deliver`, `retry_delay` and `max_retry_delay` are settings of the queue, shared by all its
-        workers. None leaves them unchanged.
+        workers. None leaves them unchanged, and those that an operator has set take precedence.
 
         Args:
             group: The workers of a group share the jobs. Every group receives all messages of the stream.

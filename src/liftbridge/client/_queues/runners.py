@@ -12,6 +12,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from time import monotonic
 from types import CoroutineType
 
 import anyio
@@ -21,6 +22,7 @@ from liftbridge.client._queues.fetcher import WorkerJobFetcher
 from liftbridge.client._queues.holdings import JobDelivery
 from liftbridge.client._queues.interruption import JobHandlerInterrupter
 from liftbridge.client._queues.jobs import Job
+from liftbridge.client._queues.loans import JobLoan
 from liftbridge.client._queues.outcomes import log_failure
 from liftbridge.client._sync.loop import BackgroundEventLoop
 from liftbridge.client._util.background import DetachedTask, threadsafe_callback
@@ -54,7 +56,14 @@ class JobHandlerRunner(ABC):
     def interrupt(self) -> None:
         """Raise an exception in the handler. The runner then ends without giving its job a result."""
 
-    def _settle(self, job: JobDelivery, error: BaseException | None, *, gets_ctrl_c: bool) -> bool:
+    def _settle(
+        self,
+        job: JobDelivery,
+        error: BaseException | None,
+        *,
+        gets_ctrl_c: bool,
+        seconds: float | None = None,
+    ) -> bool:
         """Record the handler's outcome as the job's result.
 
         Return whether this runner may take another job.
@@ -70,7 +79,7 @@ class JobHandlerRunner(ABC):
             if gets_ctrl_c and any(isinstance(each, KeyboardInterrupt) for each in errors):
                 return False
             log_failure(job, error)
-        self._fetcher.finish(job, error)
+        self._fetcher.finish(job, error, seconds)
         # A BaseException may be a cancellation from outside. The task would stay marked as cancelled, so its
         # runner must be replaced.
         return error is None or isinstance(error, Exception)
@@ -121,6 +130,8 @@ class ThreadJobRunner(JobHandlerRunner):
         self._loop = loop
         self._handler = handler
         self._interrupter = JobHandlerInterrupter()
+        self._loan: JobLoan | None = None
+        self._cancel_timer: Callable[[], None]
         # Unlike `loop.call`, this callback still works while the client is closing.
         self._report_end = threadsafe_callback(self.ended.set)
 
@@ -135,13 +146,18 @@ class ThreadJobRunner(JobHandlerRunner):
             with self._interrupter:
                 job = self._loop.run(self._take)
                 while job is not None:
+                    began = monotonic()
                     returned, failure = self._interrupter.call(self._handler, job)
                     if inspect.iscoroutine(returned):
                         returned.close()
                         # The coroutine never ran, so do not ack the job.
                         self.failure = TypeError(NEEDS_ASYNC)
                         return
-                    job = self._loop.run(self._settle_and_take, job, failure, gets_ctrl_c)
+                    may_go_on = failure is None and not SIGTERM.received
+                    lent = self._loan.take() if may_go_on and self._loan is not None else None
+                    job = lent or self._loop.run(
+                        self._settle_and_take, job, failure, gets_ctrl_c, monotonic() - began
+                    )
         except Exception as error:  # re-raised by `work`
             self.failure = error
         finally:
@@ -149,14 +165,24 @@ class ThreadJobRunner(JobHandlerRunner):
                 self._report_end()
 
     async def _settle_and_take(
-        self, job: JobDelivery, failure: BaseException | None, gets_ctrl_c: bool
+        self, job: JobDelivery, failure: BaseException | None, gets_ctrl_c: bool, seconds: float
     ) -> JobDelivery | None:
         """Finish a job and take the next one, in a single round trip to the event loop."""
-        return await self._take() if self._settle(job, failure, gets_ctrl_c=gets_ctrl_c) else None
+        if self._loan is not None:
+            self._cancel_timer()
+            self._loan.recall()
+        may_go_on = self._settle(job, failure, gets_ctrl_c=gets_ctrl_c, seconds=seconds)
+        return await self._take() if may_go_on else None
 
     async def _take(self) -> JobDelivery | None:
         self.job = None if SIGTERM.received else await self._fetcher.take()
+        self._loan = None if self.job is None else self._fetcher.lend(self.job, self._set_job)
+        if self._loan is not None:
+            self._cancel_timer = self._loop.call_later(self._loan.until - monotonic(), self._loan.recall)
         return self.job
+
+    def _set_job(self, job: JobDelivery) -> None:
+        self.job = job
 
 
 def _in_main_thread() -> bool:

@@ -34,7 +34,8 @@ _MAX_LIMIT = 2**32 - 1  # of one request
 def check_key(key: bytes) -> None:
     """Raise TypeError or ValueError unless a keyed stream can have this key."""
     if not isinstance(key, bytes):
-        raise wrong_type(TypeError(), b"", key, None)
+        text = "a keyed stream needs a key for each message, but it is None"
+        raise wrong_type(TypeError(text), b"", key, None)
     if not is_valid_key(key):
         raise ValueError(f"the key has {len(key):,} bytes, but must have 1 to {MAX_KEY_BYTES:,}")
 
@@ -46,8 +47,8 @@ def append_request(
     after: int | AnyOffset | None,
     headers: Mapping[str, bytes] | None,
     policy: AckPolicy,
-) -> bytes:
-    """Validate the arguments of `Client.append`, and return its serialized request."""
+) -> api_pb2.AppendRequest:
+    """Validate the arguments of `Client.append`, and return its request."""
     check_key(key)
     if isinstance(values, (bytes, str, Event)):
         raise TypeError("values must be a list: put a single value in brackets")
@@ -80,7 +81,7 @@ def append_request(
             raise wrong_type(error, value, key, own) from None
     if not request.events:
         raise ValueError("an append needs at least one value")
-    return request.SerializeToString()
+    return request
 
 
 @dataclass(frozen=True, slots=True)

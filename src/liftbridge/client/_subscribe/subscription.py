@@ -43,10 +43,10 @@ from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.coverage import offsets_between, period_between, report_uncovered
 from liftbridge.client._subscribe.responses import ReceivedBatch, Response, decoded, encoded, record_at
 from liftbridge.client._tracing.tracing import receiving
+from liftbridge.client._util.hooks import report
 from liftbridge.client._util.time_slice import TimeSliceTimer
 from liftbridge.client.errors import (
     ClientClosedError,
-    ConsumerReplacedError,
     DeadlineExceededError,
     DeletionsMissedError,
     LiftbridgeError,
@@ -83,7 +83,7 @@ from liftbridge.protocol.coverage import Period, UncoveredPeriod
 from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFilter
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.names import GAPS_HEADER
-from liftbridge.protocol.reader_state import DELETIONS_REMOVED_HEADER, STATE_HEADER
+from liftbridge.protocol.reader_state import DELETIONS_REMOVED_HEADER, MOVED_START_HEADER, STATE_HEADER
 from liftbridge.protocol.record_batches import RECORDS_TAG
 
 if TYPE_CHECKING:
@@ -99,15 +99,6 @@ logger = logging.getLogger("liftbridge.client")
 
 
 @dataclass(frozen=True)
-class GroupMember:
-    """The member of a consumer group that a subscription belongs to."""
-
-    group: str
-    consumer: str
-    epoch: int
-
-
-@dataclass(frozen=True)
 class SubscriptionSpec:
     """The parameters of a subscription: which partition and range to read, and how."""
 
@@ -118,7 +109,6 @@ class SubscriptionSpec:
     reverse: bool = False
     resume: bool = False
     read_replica: bool = False
-    member: GroupMember | None = None
     filter: SubscriptionFilter | None = None
     newest_only: bool = False
     keep_paused: bool = False
@@ -195,7 +185,6 @@ class Subscription:
         PartitionReadonlyError: The partition is read-only and was read to its end.
         LogTruncatedError: The partition no longer contains messages that were already delivered.
         DeletionsMissedError: Compaction has removed deletions before they were delivered.
-        ConsumerReplacedError: Another member of the consumer group now reads the partition.
         RpcError: A failure is permanent or lasted longer than `Options.retry_timeout`. The code DATA_LOSS
             means that the log is damaged, and the message says at which offset it continues.
     """
@@ -213,8 +202,8 @@ class Subscription:
         self._metadata_is_fresh = asked
         spec = wanted  # the name of the parameter is part of the released API
         self._spec = spec
-        # A reader of several partitions clears this, and checks them all with one request. So does a group.
-        self._checks_period = spec.member is None
+        # A reader of several partitions clears this, and checks them all with one request.
+        self._checks_period = True
         self._options = options
         self._on_gap = on_gap
         self._time_slice = TimeSliceTimer()
@@ -265,8 +254,7 @@ class Subscription:
         if not self._ended:
             await self._open_first()
         if self.deletions_removed and self._spec.is_endless:
-            text = "%s: compaction has removed deletions after offset %d; reload any values from before it"
-            logger.warning(text, self._name, self.begin)
+            log_removed_deletions(self._spec.stream, self._spec.partition, self.begin)
         try:
             if self._checks_period:
                 await self._check_period([self._spec.partition])
@@ -401,7 +389,7 @@ class Subscription:
                 received = self._handshake or await call.receive()
                 self._handshake = []
                 if not received:
-                    self._on_clean_end()
+                    raise UnavailableError.of(Reason.UNAVAILABLE, "the server has ended the subscription")
             except RpcError as error:
                 await self._on_end(error)
                 continue
@@ -498,15 +486,7 @@ class Subscription:
             return
         self.missing += gap.count
         self._skip_to(arrived, next_offset)
-        logger.warning(
-            "%s: %d messages from offset %d on were removed by retention or a purge before they were read; "
-            "reading continues at offset %d. Unless the stream was purged, read faster or raise its "
-            "retention",
-            self._name,
-            gap.count,
-            gap.first,
-            gap.next,
-        )
+        log_gap(gap)
         if self._on_gap is not None:
             self._on_gap(gap)
 
@@ -538,10 +518,6 @@ class Subscription:
             readerState=spec.reader_state,
             maxBatchBytes=min(spec.batch_bytes, self._options.max_message_bytes),
         )
-        if spec.member is not None:
-            request.consumer.groupId = spec.member.group
-            request.consumer.consumerId = spec.member.consumer
-            request.consumer.groupEpoch = spec.member.epoch
         if self._filter is not None:
             self._filter.fill(request)
             request.reportSkipped = True
@@ -641,6 +617,10 @@ class Subscription:
         self._confirmed = FILTER_CONFIRMED_HEADER in call.leading
         self._request.readerState = call.leading.get(STATE_HEADER, self._request.readerState)
         self.deletions_removed |= DELETIONS_REMOVED_HEADER in call.leading
+        if (end := call.leading.get(MOVED_START_HEADER)) and self._last is None:
+            text = "%s: the start %d is beyond the end of the log, so reading begins at offset %s"
+            logger.warning(text, self._name, self._request.startOffset, end)
+            self.begin = self._request.startOffset = int(end)
         self._gap_follows = False
         self._check_truncation = True
         self._live_since = anyio.current_time()
@@ -673,12 +653,6 @@ class Subscription:
         self._failure = error
         return error
 
-    def _on_clean_end(self) -> None:
-        if self._spec.member is not None:
-            text = f"another member of group {self._spec.member.group!r} reads {self._name} now"
-            raise self._fail(ConsumerReplacedError(text))
-        raise UnavailableError.of(Reason.UNAVAILABLE, "the server has ended the subscription")
-
     async def _on_end(self, error: RpcError) -> None:
         """Handle the end of the call: resubscribe, finish the iteration, or raise an error."""
         spec = self._spec
@@ -692,6 +666,7 @@ class Subscription:
         if not may_resubscribe(error) or (_is_pause(error) and not spec.resume):
             raise self._fail(self._final_error(error))
         self.faults += 1
+        report(self._options.on_retry, "subscription", error)
         self._router.forget_after(error, spec.stream)
         self._call = None
         self._lost = error
@@ -789,6 +764,27 @@ class Subscription:
         if self._last is not None:
             self._request.startPosition = api_pb2.LATEST_PER_KEY if self._catching_up else api_pb2.OFFSET
             self._request.startOffset = self._last - 1 if self._spec.reverse else self._last + 1
+
+
+def log_gap(gap: Gap) -> None:
+    logger.warning(
+        "partition %d of stream %r: %d messages from offset %d on were removed by retention or a purge "
+        "before they were read; reading continues at offset %d. Unless the stream was purged, read faster or "
+        "raise its retention",
+        gap.partition,
+        gap.stream,
+        gap.count,
+        gap.first,
+        gap.next,
+    )
+
+
+def log_removed_deletions(stream: str, partition: int, offset: int) -> None:
+    text = (
+        "partition %d of stream %r: compaction has removed deletions after offset %d; reload any values from "
+        "before it"
+    )
+    logger.warning(text, partition, stream, offset)
 
 
 def may_resubscribe(error: RpcError) -> bool:

@@ -12,11 +12,11 @@ from __future__ import annotations
 import functools
 import inspect
 import math
+import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import replace
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, overload
 
 from liftbridge.client import _client as client
@@ -25,6 +25,7 @@ from liftbridge.client._groups import consumer as groups
 from liftbridge.client._groups.inbox import Notice
 from liftbridge.client._publish import future as publish_future
 from liftbridge.client._publish import publisher as publishing
+from liftbridge.client._publish.per_message import FutureHandle
 from liftbridge.client._subscribe import subscription
 from liftbridge.client._sync import queues
 from liftbridge.client._sync.loop import BackgroundEventLoop, BlockingContextAdapter
@@ -48,8 +49,6 @@ A_co = TypeVar("A_co", covariant=True)
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-
-_SEND_BATCH_SIZE = 1000  # messages that `send_batch` passes to the event loop at a time
 
 
 class _SyncWrapper(Generic[A_co]):
@@ -121,8 +120,11 @@ def _documented(call: Callable[P, T], original: Callable[..., Any], returns: str
     return call
 
 
-class PublishFuture(_SyncWrapper[publish_future.PublishFuture]):
+class PublishFuture(FutureHandle):
     """The pending result of `Publisher.send`."""
+
+    __slots__ = ()
+    _original: publish_future.PublishFuture
 
     @property
     def done(self) -> bool:
@@ -140,30 +142,49 @@ class PublishFuture(_SyncWrapper[publish_future.PublishFuture]):
         Raises:
             LiftbridgeError: The same errors as `Client.publish`.
         """
-        return self._loop.run(self._wait)
-
-    async def _wait(self) -> Ack | None:
-        return await self._original
-
-
-def _sending(
-    method: Callable[Concatenate[A, P], Coroutine[Any, Any, publish_future.PublishFuture]],
-) -> Callable[Concatenate[_SyncWrapper[A], P], PublishFuture]:
-    """Create a method that runs an async method and wraps the `PublishFuture` that it returns."""
-
-    def call(self: _SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> PublishFuture:
-        return PublishFuture(self._loop, self._loop.run(method, self._original, *args, **kwargs))
-
-    return _documented(call, method, "PublishFuture")
+        future = self._original
+        return future._outcome() if future.done else self._loop.run(future._wait)
 
 
 class Publisher(_SyncWrapper[publishing.Publisher]):
-    """A pipelined publisher for one stream, created by `Client.publisher`.
+    """A pipelined publisher for one stream, created by `Client.publisher`."""
 
-    `send_batch` is faster than `send`, which wakes the client's thread for each message.
-    """
+    def __init__(self, loop: BackgroundEventLoop, original: publishing.Publisher) -> None:
+        super().__init__(loop, original)
+        self._stage = original._intake.stage
+        self._thread = loop.thread_id
 
-    send = _sending(publishing.Publisher.send)
+        def wake_loop() -> None:
+            loop.check_caller()
+            loop.call_soon(original._take_or_fail_staged)
+
+        self._wake_loop = wake_loop
+
+    def send(
+        self,
+        value: bytes,
+        *,
+        key: bytes | None = b"",
+        headers: Mapping[str, bytes] | None = None,
+        partition: int | None = None,
+        expected_offset: int = -1,
+    ) -> PublishFuture:
+        loop = self._loop
+        # The whole check needs a system call, so most messages leave it to `_wake_loop`.
+        if loop.is_inherited or threading.get_ident() == self._thread:
+            loop.check_caller()
+        if key is None:
+            key = b""
+        try:
+            while (
+                future := self._stage(self._wake_loop, value, key, headers, partition, expected_offset)
+            ) is None:
+                loop.run(self._original._make_ready, key, partition, expected_offset)
+        except ClientClosedError as error:
+            raise ClientClosedError(str(error).replace("async with", "with")) from None
+        return PublishFuture(loop, future)
+
+    send.__doc__ = publishing.Publisher.send.__doc__
 
     def send_batch(self, messages: Iterable[bytes | Outgoing]) -> list[PublishFuture]:
         """Queue many messages for sending, waiting whenever `max_in_flight` or `max_bytes` is reached.
@@ -178,12 +199,13 @@ class Publisher(_SyncWrapper[publishing.Publisher]):
         Raises:
             LiftbridgeError: As in `send`. The messages before the failing one are still sent.
         """
-        waiting = iter(messages)
-        futures = list[PublishFuture]()
-        while chunk := list(islice(waiting, _SEND_BATCH_SIZE)):
-            sent = self._loop.run(self._original.send_batch, chunk)
-            futures += [PublishFuture(self._loop, future) for future in sent]
-        return futures
+        send = self.send
+        return [
+            send(each.value, key=each.key, headers=each.headers, partition=each.partition)
+            if isinstance(each, Outgoing)
+            else send(each)
+            for each in messages
+        ]
 
     flush = _blocking(publishing.Publisher.flush)
 
@@ -355,10 +377,20 @@ class Consumer(_SyncWrapper[groups.Consumer]):
         """Iterate over the results of `batch`: `for batch in consumer.batches()`."""
         return iter(functools.partial(self.batch, max_messages, max_wait), [])
 
-    def checkpoint(self) -> None:
-        # Messages that were fetched but never returned must not count as handled.
-        self._loop.run(self._original._driver.checkpoint if self._fetched else self._original.checkpoint)
+    def checkpoint(self, message: Message | None = None) -> None:
+        if self._fetched and message is None:  # what was fetched but never returned is not handled
+            self._loop.run(self._original._session.store)
+        else:
+            self._loop.run(self._original.checkpoint, message)
 
+    def pause(self, stream: str, partition: int) -> None:
+        self._loop.call(self._original.pause, stream, partition)
+
+    def resume(self, stream: str, partition: int) -> None:
+        self._loop.call(self._original.resume, stream, partition)
+
+    pause.__doc__ = groups.Consumer.pause.__doc__
+    resume.__doc__ = groups.Consumer.resume.__doc__
     batch.__doc__ = groups.Consumer.batch.__doc__
     checkpoint.__doc__ = groups.Consumer.checkpoint.__doc__
 
@@ -411,6 +443,10 @@ class Cluster(_SyncWrapper[cluster.Cluster]):
     remove = _blocking(cluster.Cluster.remove)
     finish_upgrade = _blocking(cluster.Cluster.finish_upgrade)
     hold_upgrade = _blocking(cluster.Cluster.hold_upgrade)
+    access = _blocking(cluster.Cluster.access)
+    change_grants = _blocking(cluster.Cluster.change_grants)
+    create_token = _blocking(cluster.Cluster.create_token)
+    revoke_tokens = _blocking(cluster.Cluster.revoke_tokens)
     rebalance = _blocking(cluster.Cluster.rebalance)
     elect = _blocking(cluster.Cluster.elect)
     reassign = _blocking(cluster.Cluster.reassign)
@@ -422,6 +458,8 @@ class Cluster(_SyncWrapper[cluster.Cluster]):
     delete_group = _blocking(cluster.Cluster.delete_group)
     readers = _blocking(cluster.Cluster.readers)
     queues = _blocking(cluster.Cluster.queues)
+    edit_queue = _blocking(cluster.Cluster.edit_queue)
+    definitions = _blocking(cluster.Cluster.definitions)
     retry_dead_jobs = _blocking(cluster.Cluster.retry_dead_jobs)
     purge_queue = _blocking(cluster.Cluster.purge_queue)
     dead_jobs = _blocking(cluster.Cluster.dead_jobs)
@@ -443,6 +481,7 @@ class Cluster(_SyncWrapper[cluster.Cluster]):
     purge_stream = _blocking(cluster.Cluster.purge_stream)
     delete_message = _blocking(cluster.Cluster.delete_message)
     erase_key = _blocking(cluster.Cluster.erase_key)
+    check_access = _blocking(cluster.Cluster.check_access)
     explain = _blocking(cluster.Cluster.explain)
     streams = _blocking(cluster.Cluster.streams)
 
@@ -470,6 +509,9 @@ class Client(_SyncWrapper[client.Client]):
     def close(self) -> None:
         """Finish the work of all open blocks, and close the client's connections. Further calls do nothing.
 
+        In a handler of `work`, it returns at once. `work` then finishes the running jobs, closes the client
+        and returns.
+
         Raises:
             LiftbridgeError: A message of an open publisher, a position of a member or a result of a worker
                 could not be stored. The client is closed nevertheless.
@@ -477,6 +519,8 @@ class Client(_SyncWrapper[client.Client]):
         self._close(None)
 
     def _close(self, error: BaseException | None) -> None:
+        if queues.postpone_close(self._loop):
+            return
         try:
             with suppress(ClientClosedError):
                 self._held.close(error)
@@ -590,7 +634,11 @@ class Client(_SyncWrapper[client.Client]):
             ordered=ordered,
         )
         tasks = self._original._router.tasks
-        queues.work(jobs, handler, tasks, concurrency=concurrency, grace=grace, timeout=timeout)
+        try:
+            queues.work(jobs, handler, tasks, concurrency=concurrency, grace=grace, timeout=timeout)
+        finally:
+            if jobs._closes_client:
+                self.close()
 
 
 def _connecting(

@@ -25,9 +25,8 @@ import socket
 import sys
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Coroutine
-from concurrent.futures import CancelledError, Future
-from concurrent.futures import TimeoutError as FutureTimeoutError
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context
 from dataclasses import dataclass, field
@@ -54,6 +53,13 @@ class BackgroundEventLoop:
         self._worker.start(self._user)
         self.has_finished_work = False
         """Whether the client was closed in order, so that nothing is left to do for its open blocks."""
+        self.is_inherited = False
+        """A cheap form of `forked`, which misses forks that bypass Python, such as those of uWSGI."""
+        _loops.add(self)
+
+    @property
+    def thread_id(self) -> int | None:
+        return self._worker.thread.ident
 
     @property
     def forked(self) -> bool:
@@ -68,7 +74,28 @@ class BackgroundEventLoop:
             RuntimeError: The caller is the loop's own thread, which would deadlock.
         """
         worker = self._worker
-        if self.forked:
+        self.check_caller()
+        call = _SubmittedCall(partial(in_callers_trace(function), *args, **kwargs))
+        try:
+            worker.begin(call)
+            while not call.wait():
+                raise_if_stopped(is_waiting=True)
+            return call.result()
+        except ClientClosedError as error:
+            raise ClientClosedError(str(error).replace("async with", "with")) from None
+        except BaseException:
+            if not call.is_done:
+                worker.cancel(call)
+                while not call.wait():
+                    pass
+            raise
+        finally:
+            worker.calls.discard(call)
+
+    def check_caller(self) -> None:
+        """Raise the errors of `run` that depend on the calling thread."""
+        worker = self._worker
+        if worker.process != os.getpid():
             text = (
                 "this process was forked from the one that has connected, and cannot use its client: connect "
                 "again in each process, after the fork"
@@ -77,28 +104,14 @@ class BackgroundEventLoop:
         if threading.get_ident() == worker.thread.ident:
             raise RuntimeError("callbacks, such as partitioners, cannot call the client that runs them")
         raise_if_stopped(is_waiting=False)
-        call = _SubmittedCall(partial(in_callers_trace(function), *args, **kwargs))
-        try:
-            worker.begin(call)
-            # Wait with a timeout: once Polars is imported, Ctrl-C no longer interrupts an untimed wait.
-            while not call.future.done():
-                with contextlib.suppress(FutureTimeoutError):
-                    call.future.exception(1.0)
-                    break
-                raise_if_stopped(is_waiting=True)
-            return call.future.result()
-        except CancelledError:
-            raise ClientClosedError("the client was closed during the call") from None
-        except ClientClosedError as error:
-            raise ClientClosedError(str(error).replace("async with", "with")) from None
-        except BaseException:
-            if not call.future.done():
-                worker.cancel(call)
-                with contextlib.suppress(CancelledError):
-                    call.future.exception()
-            raise
-        finally:
-            worker.calls.discard(call)
+
+    def call_soon(self, function: Callable[[], None]) -> None:
+        """Let the loop's thread call a function, without waiting for that. Raises ClientClosedError."""
+        self._worker.call_soon(function)
+
+    def call_later(self, seconds: float, function: Callable[[], None]) -> Callable[[], None]:
+        """Start a timer in the loop's thread, and return the function that cancels it."""
+        return asyncio.get_running_loop().call_later(seconds, function).cancel
 
     def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a plain function in the loop's thread, where it may use the async client's objects."""
@@ -218,12 +231,34 @@ class _WithBlockFailedError(Exception):
 
 
 class _SubmittedCall(Generic[T]):
-    """A coroutine that is submitted to the loop, and the future on which the calling thread waits."""
+    """A coroutine that is submitted to the loop, and its outcome, for which the calling thread waits.
+
+    The wait uses a plain lock. Futures and events use `threading.Condition`, which is written in Python, and
+    which turns a KeyboardInterrupt at the wrong moment into a RuntimeError.
+    """
+
+    _value: T
 
     def __init__(self, function: Callable[[], Coroutine[Any, Any, T]]) -> None:
-        self.future: Future[T] = Future()
+        self.is_done = False
+        self._error: BaseException | None = None
+        self._running = threading.Lock()
+        self._running.acquire()
         self._function = function
         self._task: asyncio.Task[T] | None = None
+
+    def wait(self) -> bool:
+        """Wait up to a second, and return whether the call has ended."""
+        # Once Polars is imported, Ctrl-C no longer interrupts a wait without a timeout.
+        return self.is_done or self._running.acquire(timeout=1.0)
+
+    def result(self) -> T:
+        if self._error is None:
+            return self._value
+        try:
+            raise self._error
+        finally:
+            self._error = None  # its traceback refers to this object
 
     def begin(self) -> None:
         """Start the coroutine. Like the methods below, this runs in the loop's thread."""
@@ -231,25 +266,35 @@ class _SubmittedCall(Generic[T]):
         self._task.add_done_callback(self._end)
 
     async def _run(self) -> T:
-        return await self._function()  # called inside the task, so that argument errors reach the future
+        return await self._function()  # called inside the task, so that argument errors reach the caller
 
     def cancel(self) -> None:
-        """Cancel the coroutine. `future` completes only after the coroutine has finished."""
+        """Cancel the coroutine. The call ends only after the coroutine has finished."""
         if self._task is None:  # the call has not started, or has already ended
-            self.future.cancel()
+            self.abandon()
         else:
             self._task.cancel()
+
+    def abandon(self) -> None:
+        """End the call without a result, unless it has ended."""
+        self._finish(ClientClosedError("the client was closed during the call"))
 
     def _end(self, task: asyncio.Task[T]) -> None:
         # Freeing a task runs a weakref callback of anyio. In the caller's thread, Python would discard a
         # KeyboardInterrupt that is raised during that callback.
         self._task = None
         if task.cancelled():
-            self.future.cancel()
-        elif (error := task.exception()) is not None:
-            self.future.set_exception(error)
-        else:
-            self.future.set_result(task.result())
+            self.abandon()
+            return
+        if (error := task.exception()) is None:
+            self._value = task.result()
+        self._finish(error)
+
+    def _finish(self, error: BaseException | None) -> None:
+        if not self.is_done:
+            self._error = error
+            self.is_done = True
+            self._running.release()
 
 
 @dataclass(eq=False)
@@ -291,6 +336,9 @@ class _LoopThread:
     def __init__(self) -> None:
         self.process = os.getpid()
         self.calls: set[_SubmittedCall[Any]] = set()
+        self._submitted: deque[_SubmittedCall[Any]] = deque()
+        self._round = 0  # how often the loop has taken the submitted calls
+        self._woken_round = -1
         self._users: list[_LoopUser] = []
         # Avoid `new_event_loop`, which trio-asyncio patches to return loops that run only inside Trio.
         self._loop = _EventLoop()
@@ -315,24 +363,34 @@ class _LoopThread:
             self.thread.start()
 
     def begin(self, call: _SubmittedCall[Any]) -> None:
-        """Submit a call. Its future is completed even if the loop stops before the call starts."""
+        """Submit a call. It ends even if the loop stops before it starts."""
         self.calls.add(call)
+        if self._ended:
+            raise ClientClosedError("the client is closed")
+        self._submitted.append(call)
+        # Waking the loop is a system call, which threads that call at the same time can share.
+        if (current := self._round) != self._woken_round:
+            self.call_soon(self._begin_submitted)
+            self._woken_round = current
+
+    def call_soon(self, function: Callable[..., None], *args: Any) -> None:
         if self._ended:  # some loops still accept callbacks after they are closed
-            self.calls.discard(call)
             raise ClientClosedError("the client is closed")
         try:
             # Use an empty context. If the caller runs under Trio, inheriting its context variables would make
             # sniffio report Trio inside this asyncio loop.
-            self._loop.call_soon_threadsafe(self._begin, call, context=Context())
+            self._loop.call_soon_threadsafe(function, *args, context=Context())
         except RuntimeError:  # the loop is closed
-            self.calls.discard(call)
             raise ClientClosedError("the client is closed") from None
 
-    def _begin(self, call: _SubmittedCall[Any]) -> None:
-        if self._stopped.is_set():
-            call.future.cancel()
-        else:
-            call.begin()
+    def _begin_submitted(self) -> None:
+        self._round += 1
+        while self._submitted:
+            call = self._submitted.popleft()
+            if self._stopped.is_set():
+                call.abandon()
+            elif not call.is_done:  # Ctrl-C may have cancelled it already
+                call.begin()
 
     def cancel(self, call: _SubmittedCall[Any]) -> None:
         """Cancel a call. This does nothing if the call has already ended."""
@@ -377,7 +435,7 @@ class _LoopThread:
             self._loop.close()
             self._ended = True
             for call in list(self.calls):
-                call.future.cancel()
+                call.abandon()
             _workers.discard(self)
 
     async def _serve(self) -> None:
@@ -397,6 +455,16 @@ async def _cancel(*tasks: asyncio.Task[Any]) -> None:
 
 
 _workers: set[_LoopThread] = set()
+_loops: weakref.WeakSet[BackgroundEventLoop] = weakref.WeakSet()
+
+
+def _mark_inherited() -> None:
+    for loop in _loops:
+        loop.is_inherited = True
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_mark_inherited)
 
 
 @atexit.register

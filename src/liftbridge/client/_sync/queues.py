@@ -68,6 +68,7 @@ class Queue:
     ) -> None:
         self._loop = loop
         self._held = BlockingContextAdapter(loop, block)
+        self._closes_client = False  # a handler of `work` has asked for that
 
     def __enter__(self) -> Queue:
         self._fetcher = self._held.open()._fetcher
@@ -99,6 +100,23 @@ class Queue:
         self._loop.call(self._fetcher.stop)
 
 
+_handling = threading.local()  # `jobs` is the queue whose handler is running in this thread
+
+
+def postpone_close(loop: BackgroundEventLoop) -> bool:
+    """If the caller is a handler of this client, stop its worker, which then closes it, and return True.
+
+    Closing at once would wait for the running jobs, and so for the caller.
+    """
+    jobs: Queue | None = getattr(_handling, "jobs", None)
+    if jobs is None or jobs._loop is not loop:
+        return False
+    jobs._closes_client = True
+    with suppress(ClientClosedError):  # another thread has closed it already
+        jobs.stop()
+    return True
+
+
 def work(
     jobs: Queue,
     handler: Handler,
@@ -118,8 +136,15 @@ def work(
         fetcher.timeout = timeout or math.inf
         for_caller = _CallerThreadExecutor(loop, fetcher)
 
+        def handle(job: JobDelivery) -> object:
+            _handling.jobs = jobs
+            try:
+                return handler(Job(loop, fetcher, job))
+            finally:
+                _handling.jobs = None
+
         def start_runner() -> ThreadJobRunner:
-            runner = ThreadJobRunner(loop, fetcher, lambda job: handler(Job(loop, fetcher, job)))
+            runner = ThreadJobRunner(loop, fetcher, handle)
             if concurrency == 1:
                 for_caller.submit(runner)
             else:  # a daemon, because a handler that cannot be stopped must not keep the process alive

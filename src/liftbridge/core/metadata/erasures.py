@@ -86,6 +86,8 @@ def unrecorded_keys(erasures: ErasedOffsetList, whole_keys: bytes) -> bytes:
     """Return those of `whole_keys` that a partition has not recorded yet, each once and in their order."""
     if not (given := dict.fromkeys(_BYTES_OF_KEY.iter_unpack(whole_keys))):
         return b""
+    if len(given) == 1 and whole_keys[: WHOLE_KEY.size] not in erasures.whole_keys:
+        return whole_keys[: WHOLE_KEY.size]  # the usual erasure, for which a search of the bytes is enough
     recorded = set(given).intersection(_BYTES_OF_KEY.iter_unpack(erasures.whole_keys))
     return b"".join(entry[0] for entry in given if entry not in recorded)
 

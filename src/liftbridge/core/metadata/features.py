@@ -32,7 +32,12 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
 # What the levels above the minimum enable, as the status of an unfinished upgrade lists it.
-_FEATURES = ((FeatureLevel.SAFE_DEFAULTS, "requiring a majority of the replicas in existing streams"),)
+_FEATURES = (
+    (FeatureLevel.SAFE_DEFAULTS, "requiring a majority of the replicas in existing streams"),
+    (FeatureLevel.STORED_ACCESS, "storing tokens and grants"),
+    (FeatureLevel.QUEUE_SETTINGS, "editing queues"),
+    (FeatureLevel.GROUP_PATTERNS, "groups that read patterns"),
+)
 
 
 def check_level(operation: Operation, level: int, brokers: Iterable[RegisteredBroker]) -> None:

@@ -10,6 +10,10 @@ releases the partition or leaves, and only then is the partition granted to the 
 clients release nothing, so their partitions move at once. So do those of a member that another instance
 with its id replaces.
 
+A member may ask for patterns instead of names. Which streams those match depends on its client's rights, and
+so on files that are not part of the metadata. The coordinator therefore decides that, and changes the
+member's subscriptions with operations (`broker/groups/patterns.py`).
+
 A `ConsumerGroupRecord` is an immutable value. Only `ClusterState` changes `ConsumerGroupTable`, the table of
 all groups, when it applies an operation: a member joins or leaves, the coordinator changes, or a stream is
 created or deleted. So brokers that have applied the same operations have the same assignments and epochs.
@@ -21,6 +25,7 @@ Invariants:
 - A group has at least one member. It ends when the last one leaves.
 - Assignments are computed once, when the operation is applied, and are part of the snapshot.
 - A member stays subscribed to a deleted stream, and is assigned partitions again if the stream is recreated.
+- Subscriptions to streams that are new to the group move no partition.
 - Everything that clients can enlarge has a limit, and a request that exceeds it is refused as a whole.
 """
 
@@ -37,6 +42,7 @@ from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operations import (
     ChangeCoordinatorOperation,
     ChangeMembersOperation,
+    ChangeSubscriptionsOperation,
     GroupOperation,
     JoinGroupOperation,
     LeaveGroupOperation,
@@ -48,6 +54,7 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.grants import is_pattern
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
 
@@ -75,6 +82,7 @@ class GroupMemberRecord:
         handover_timeout_ms: how long it may keep a revoked partition; 0 if it is not cooperative.
         revoked: the partitions that it has yet to release, in the order of their epochs.
         work_timeout_ms: how much longer than `groups.consumer.timeout` it keeps its partitions while silent.
+        patterns, client: as in `JoinGroupOperation`.
     """
 
     consumer_id: str
@@ -84,6 +92,8 @@ class GroupMemberRecord:
     handover_timeout_ms: int = 0
     revoked: tuple[Revocation, ...] = ()
     work_timeout_ms: int = 0
+    patterns: tuple[str, ...] = ()
+    client: str = ""
 
     @property
     def is_cooperative(self) -> bool:
@@ -113,6 +123,10 @@ class ConsumerGroupRecord:
         return {
             revocation[:2]: name for name, member in self.members.items() for revocation in member.revoked
         }
+
+    @cached_property
+    def has_patterns(self) -> bool:
+        return any(member.patterns for member in self.members.values())
 
     def owns(self, consumer_id: str, stream: str, partition: int) -> bool:
         if (owner := self.unreleased.get((stream, partition))) is not None:
@@ -242,16 +256,26 @@ class ConsumerGroupTable:
             assert group is not None, operation
             return self._put(replace(group, coordinator=operation.coordinator, epoch=index))
         changes = member_changes(operation)
-        members = _changed_members({} if group is None else group.members, changes, index)
         if group is None:
             assert isinstance(changes[0], JoinGroupOperation), operation
-            group = ConsumerGroupRecord(operation.group_id, changes[0].coordinator, 0, members)
+            group = ConsumerGroupRecord(operation.group_id, changes[0].coordinator, 0, {})
         else:
-            group = replace(group, epoch=index, members=members)
+            group = replace(group, epoch=index)
+        group = replace(group, members=_changed_members(group, changes, index))
         if all(isinstance(change, ReleasePartitionsOperation) for change in changes):
             return self._put(group)
         in_bulk = isinstance(operation, ChangeMembersOperation)
-        return self._put(_balanced(group, streams, RebalanceBudget(BALANCING), in_bulk=in_bulk))
+        # Without a budget, unassigned partitions are handed out, and no others move.
+        budget = RebalanceBudget(0 if all(map(self._adds_new_streams, changes)) else BALANCING)
+        return self._put(_balanced(group, streams, budget, in_bulk=in_bulk))
+
+    def _adds_new_streams(self, change: MemberChange) -> bool:
+        """Return whether a change only subscribes a member to streams that its group does not read yet."""
+        return (
+            isinstance(change, ChangeSubscriptionsOperation)
+            and not change.removed
+            and not any(change.group_id in self._groups_by_stream.get(name, ()) for name in change.added)
+        )
 
     def check_stream(self, name: str, partitions: int) -> None:
         """Refuse new partitions if assigning them to the stream's groups would exceed `MAX_ASSIGNED`."""
@@ -287,7 +311,11 @@ class ConsumerGroupTable:
         self, group_id: str, changes: Sequence[MemberChange], streams: Mapping[str, StreamRecord]
     ) -> None:
         joins = [change for change in changes if isinstance(change, JoinGroupOperation)]
-        if not joins:
+        added = [name for join in joins for name in join.streams]
+        for change in changes:
+            if isinstance(change, ChangeSubscriptionsOperation):
+                added += change.added
+        if not (joins or added):
             return
         group = self._groups.get(group_id)
         if group is None and len(self._groups) >= MAX_GROUPS:
@@ -298,15 +326,22 @@ class ConsumerGroupTable:
             raise _exhausted(
                 f"group {shown(group_id)} has {staying} members already, and can have at most {MAX_MEMBERS}"
             )
-        if self._subscriptions + sum(len(join.streams) for join in joins) > MAX_SUBSCRIPTIONS:
+        total = self._subscriptions + len(added) + sum(len(join.patterns) for join in joins)
+        limit = MAX_SUBSCRIPTIONS
+        if not joins or any(join.patterns for join in joins):
+            # Patterns grow by themselves, so they leave room for other members, and for their own reconnects.
+            replaced = [group.members[join.consumer_id] for join in joins if join.replaced] if group else []
+            total -= sum(len(member.share) + len(member.patterns) for member in replaced)
+            limit -= 0 if replaced else MAX_SUBSCRIPTIONS // 5
+        if total > limit:
             raise _exhausted(
-                f"joining would exceed the limit of {MAX_SUBSCRIPTIONS} stream subscriptions (one per "
+                f"joining would exceed the limit of {limit} stream subscriptions (one per "
                 "consumer and stream) across all consumer groups; stop some consumers first"
             )
         new = sum(
             len(streams[name].partitions)
-            for name in {name for join in joins for name in join.streams}
-            if group_id not in self._groups_by_stream.get(name, ())
+            for name in set(added)
+            if name in streams and group_id not in self._groups_by_stream.get(name, ())
         )
         if self._assigned + new > MAX_ASSIGNED:
             raise _exhausted(
@@ -341,7 +376,7 @@ class ConsumerGroupTable:
 
     def _count(self, group: ConsumerGroupRecord, sign: int) -> None:
         for member in group.members.values():
-            self._subscriptions += sign * len(member.share)
+            self._subscriptions += sign * (len(member.share) + len(member.patterns))
             self._assigned += sign * sum(map(len, member.share.values()))
 
 
@@ -361,7 +396,9 @@ def _check_changes(
         if group is None:
             raise no_such_group(group_id)
         member = group.members.get(change.consumer_id)
-        if member is None or (isinstance(change, LeaveGroupOperation) and member.joined != change.joined):
+        if member is None or not (
+            isinstance(change, ReleasePartitionsOperation) or member.joined == change.joined
+        ):
             raise not_a_member(group, change.consumer_id)
 
 
@@ -370,7 +407,8 @@ def _check_join(
     group: ConsumerGroupRecord | None,
     streams: Mapping[str, StreamRecord],
 ) -> None:
-    if check_join(operation.group_id, operation.consumer_id, operation.streams) != operation.streams:
+    requested = operation.patterns or operation.streams
+    if check_join(operation.group_id, operation.consumer_id, requested) != requested:
         raise invalid("the stream names of a joining consumer must be sorted and have no duplicates")
     member = None if group is None else group.members.get(operation.consumer_id)
     if operation.replaced and (member is None or member.joined != operation.replaced):
@@ -387,8 +425,8 @@ def _check_join(
         )
     if group is None and not operation.coordinator:
         raise invalid(f"group {shown(operation.group_id)} needs a coordinator")
-    for name in operation.streams:
-        if name not in streams:
+    for name in requested:
+        if name not in streams and not (operation.patterns and is_pattern(name, streams)):
             raise refused(
                 Reason.STREAM_NOT_FOUND, f"there is no stream {shown(name)} to consume; create it first"
             )
@@ -404,9 +442,9 @@ def _subscribed_streams(group: ConsumerGroupRecord) -> dict[str, None]:
 
 
 def _changed_members(
-    before: Mapping[str, GroupMemberRecord], changes: Sequence[MemberChange], index: int
+    group: ConsumerGroupRecord, changes: Sequence[MemberChange], index: int
 ) -> dict[str, GroupMemberRecord]:
-    members = dict(before)
+    members = dict(group.members)
     for change in changes:
         name = change.consumer_id
         if isinstance(change, JoinGroupOperation):
@@ -419,6 +457,15 @@ def _changed_members(
                 change.instance,
                 change.handover_timeout_ms,
                 work_timeout_ms=change.work_timeout_ms,
+                patterns=change.patterns,
+                client=change.client,
+            )
+        elif isinstance(change, ChangeSubscriptionsOperation):
+            member = members[name]
+            subscribed = sorted({*member.share, *change.added}.difference(change.removed))
+            share = {stream: member.share.get(stream, ()) for stream in subscribed}
+            members[name] = (
+                _with_share(group, member, share) if change.removed else replace(member, share=share)
             )
         elif isinstance(change, LeaveGroupOperation):
             del members[name]
@@ -480,6 +527,8 @@ def _encode(group: ConsumerGroupRecord) -> internal_pb2.GroupState:
                 instance=member.instance,
                 handover_timeout_ms=member.handover_timeout_ms,
                 work_timeout_ms=member.work_timeout_ms,
+                patterns=member.patterns,
+                client=member.client,
                 revoked=[revocation._asdict() for revocation in member.revoked],
                 subscriptions=[
                     internal_pb2.GroupSubscription(stream=places[stream], partitions=share)
@@ -516,6 +565,8 @@ def _decode(message: internal_pb2.GroupState) -> ConsumerGroupRecord:
             stored.handover_timeout_ms,
             tuple(map(Revocation.decode, stored.revoked)),
             stored.work_timeout_ms,
+            tuple(stored.patterns),
+            stored.client,
         )
     if len(members) != len(message.members) or not members:
         raise OperationError(f"group {message.group_id!r} has no members, or lists a member twice")

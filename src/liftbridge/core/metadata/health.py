@@ -50,7 +50,7 @@ class HealthState(Enum):
     HANDING_OVER = auto()  # it was stuck, and its followers are copying what it has acked
     STUCK = auto()  # a sync does not finish, or its metadata journal has failed
     CUT_OFF = auto()  # no controller renews its lease
-    REFUSING = auto()  # it refuses messages that another server can store
+    REFUSING = auto()  # it lacks the disk or the NATS connection that another server has
     # A server in one of the next four states is impaired.
     CANNOT_STORE = auto()
     NO_NATS = auto()
@@ -249,6 +249,7 @@ class Condition:
 
     @property
     def can_store(self) -> bool:
+        """Whether it can store all messages, including those from NATS."""
         return self.has_disk and self.has_nats
 
 
@@ -257,17 +258,19 @@ def judge(own: Condition, others: Collection[Condition], current: Impairment) ->
 
     | impairment | this server | the other servers |
     |---|---|---|
-    | `CANNOT_STORE` | its disk is full, read-only or failing | one can store messages |
-    | `NO_NATS` | NATS refuses it or answers no pings | one can store messages |
+    | `CANNOT_STORE` | its disk is full, read-only or failing | one has a disk that works |
+    | `NO_NATS` | NATS refuses it or answers no pings | one has NATS, and a disk that works |
     | `SLOW_DISK` | a sync takes `SLOW_SYNC` or longer | most are `SLOWNESS_FACTOR` times as fast |
     | `SLOW_NETWORK` | its quickest round trip takes `SLOW_ROUND_TRIP` or longer | the same |
+
+    A server that has NATS compares itself only with those that have it too.
     """
-    able = [other for other in others if other.can_store]
+    able = [other for other in others if other.has_disk and (other.has_nats or not own.has_nats)]
     if not able:
         return Impairment.NONE
     if not own.has_disk:
         return Impairment.CANNOT_STORE
-    if not own.has_nats:
+    if not own.has_nats and any(other.has_nats for other in able):
         return Impairment.NO_NATS
     # Idle servers prove nothing, so a slow disk then stays as it was judged while they were busy.
     without_evidence = 0 if current is Impairment.SLOW_DISK else math.inf

@@ -11,7 +11,8 @@ itself, because only it knows what it has acked, and leaves each of those ISRs w
 | cannot store | an unimpaired or slow replica | the minimum ISR |
 
 A slow disk does not matter to a stream whose acks wait for no sync, and nothing matters to a paused
-partition. A slow broker to which a partition is moving joins the ISR last, so that the move completes.
+partition. A broker without NATS keeps the partitions that do not use it (`NatsIntake.needs_nats`).
+A slow broker to which a partition is moving joins the ISR last, so that the move completes.
 
 A registration that is replayed from below `FeatureLevel.IMPAIRED_TRANSFER` also replaces the broker as a
 leader, as it did in release 0.8.0 (`replace_impaired_leader`).

@@ -10,12 +10,14 @@ UUID. So their files and messages are never confused.
 from __future__ import annotations
 
 import uuid
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple, TypeAlias
 
 from liftbridge.core.metadata.nats_gaps import NO_GAPS, GapRecord
 from liftbridge.core.offset_ranges import OffsetRanges
 from liftbridge.proto import api_pb2, internal_pb2
+from liftbridge.protocol.queue_settings import NO_QUEUE_SETTINGS, QueueSettings
 from liftbridge.protocol.stream_settings import FIELDS
 from liftbridge.protocol.stream_settings import StreamSettings as StreamSettings
 
@@ -328,6 +330,8 @@ class StreamRecord:
         earlier_counts: the numbers of partitions that it has had since level 8, without the current
             one.
         skips: the messages that were skipped for consumer groups, the oldest skip first (`skips.py`).
+        queues: the groups whose queues an operator has given settings, sorted (`queue_edits.py`).
+        created_index: index of the operation that created it; 0 if that was before level 11.
     """
 
     name: str
@@ -348,6 +352,11 @@ class StreamRecord:
     key_fence: int = 0
     earlier_counts: tuple[int, ...] = ()
     skips: tuple[SkippedMessage, ...] = ()
+    queues: tuple[tuple[str, QueueSettings], ...] = ()
+    created_index: int = 0
+
+    def queue_settings(self, group: str) -> QueueSettings:
+        return next((settings for name, settings in self.queues if name == group), NO_QUEUE_SETTINGS)
 
     @property
     def refuses_misplaced_keys(self) -> bool:
@@ -445,6 +454,15 @@ def encode_settings(settings: StreamSettings) -> internal_pb2.StreamSettings:
 
 def decode_settings(message: internal_pb2.StreamSettings) -> StreamSettings:
     return StreamSettings(**{name: getattr(message, name) for name in FIELDS if message.HasField(name)})
+
+
+def encode_queues(queues: Iterable[tuple[str, QueueSettings]]) -> list[dict[str, Any]]:
+    """Return the fields of a message `QueueSettings` for each queue, which fit any of the `.proto` files."""
+    return [{"group": group, **settings.given()} for group, settings in queues]
+
+
+def decode_queues(messages: Iterable[Any]) -> tuple[tuple[str, QueueSettings], ...]:
+    return tuple((each.group, QueueSettings.of_message(each)) for each in messages)
 
 
 def encode_mirror(mirror: MirrorRecord | None) -> internal_pb2.Mirror | None:

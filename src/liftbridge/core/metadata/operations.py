@@ -22,11 +22,13 @@ from typing import NamedTuple, TypeAlias, TypeVar
 from google.protobuf.message import DecodeError
 
 from liftbridge.core.metadata import (
+    access,
     broker_operations,
     mirror_operations,
     replica_operations,
     stream_operations,
 )
+from liftbridge.core.metadata.access import ChangeAccessOperation
 from liftbridge.core.metadata.broker_operations import BrokerOperation
 from liftbridge.core.metadata.mirror_operations import MirrorOperation
 from liftbridge.core.metadata.model import (
@@ -59,6 +61,7 @@ __all__ = [
     "AddPartitionsOperation",
     "ChangeCoordinatorOperation",
     "ChangeMembersOperation",
+    "ChangeSubscriptionsOperation",
     "ClusterOperation",
     "CreateStreamOperation",
     "DeleteStreamOperation",
@@ -272,6 +275,9 @@ class JoinGroupOperation:
         replaced: the `joined` index of the member that this consumer replaces, or 0.
         handover_timeout_ms: how long it may keep a revoked partition; 0 if it does not release partitions.
         work_timeout_ms: how much longer than `groups.consumer.timeout` it stays a member while silent.
+        patterns: the names and patterns that it has asked for, if there is a pattern among them. `streams`
+            then has those that match now, which may be none.
+        client: whose rights decide which streams the patterns match.
     """
 
     group_id: str
@@ -282,9 +288,13 @@ class JoinGroupOperation:
     replaced: int = 0
     handover_timeout_ms: int = 0
     work_timeout_ms: int = 0
+    patterns: tuple[str, ...] = ()
+    client: str = ""
 
     @property
     def level(self) -> FeatureLevel:
+        if self.patterns:
+            return FeatureLevel.GROUP_PATTERNS
         if self.work_timeout_ms:
             return FeatureLevel.GROUPS
         if self.handover_timeout_ms:
@@ -301,6 +311,8 @@ class JoinGroupOperation:
             replaced=self.replaced,
             handover_timeout_ms=self.handover_timeout_ms,
             work_timeout_ms=self.work_timeout_ms,
+            patterns=self.patterns,
+            client=self.client,
         )
         return envelope(internal_pb2.JOIN_GROUP, body)
 
@@ -365,7 +377,35 @@ class ReleasePartitionsOperation:
         return envelope(internal_pb2.RELEASE_PARTITIONS, body)
 
 
-MemberChange: TypeAlias = JoinGroupOperation | LeaveGroupOperation | ReleasePartitionsOperation
+@dataclass(frozen=True, slots=True)
+class ChangeSubscriptionsOperation:
+    """The operation that adds streams to a member with patterns, or takes streams from it.
+
+    The streams need not exist. It fails like `LeaveGroupOperation`, and with RESOURCE_EXHAUSTED like a join.
+    """
+
+    group_id: str
+    consumer_id: str
+    joined: int
+    added: tuple[str, ...] = ()
+    removed: tuple[str, ...] = ()
+
+    level = FeatureLevel.GROUP_PATTERNS
+
+    def encode(self) -> bytes:
+        body = internal_pb2.ChangeSubscriptions(
+            group_id=self.group_id,
+            consumer_id=self.consumer_id,
+            joined=self.joined,
+            added=self.added,
+            removed=self.removed,
+        )
+        return envelope(internal_pb2.CHANGE_SUBSCRIPTIONS, body)
+
+
+MemberChange: TypeAlias = (
+    JoinGroupOperation | LeaveGroupOperation | ReleasePartitionsOperation | ChangeSubscriptionsOperation
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -379,7 +419,9 @@ class ChangeMembersOperation:
     group_id: str
     changes: tuple[MemberChange, ...]
 
-    level = FeatureLevel.GROUPS
+    @property
+    def level(self) -> FeatureLevel:
+        return max([FeatureLevel.GROUPS, *(change.level for change in self.changes)])
 
     def encode(self) -> bytes:
         changes = [change.encode() for change in self.changes]
@@ -432,6 +474,7 @@ Operation: TypeAlias = (
     | ClusterOperation
     | RebalanceOperation
     | FinishUpgradeOperation
+    | ChangeAccessOperation
 )
 
 
@@ -439,7 +482,7 @@ _Decoded = TypeVar("_Decoded", bound=Operation)
 
 
 def member_changes(operation: Operation) -> tuple[MemberChange, ...]:
-    """Return the joins, leaves and releases that an operation consists of, if any."""
+    """Return the changes of members that an operation consists of, if any."""
     if isinstance(operation, ChangeMembersOperation):
         return operation.changes
     return (operation,) if isinstance(operation, MemberChange) else ()
@@ -566,6 +609,15 @@ def _decode_join_group(body: bytes) -> JoinGroupOperation:
         message.replaced,
         message.handover_timeout_ms,
         message.work_timeout_ms,
+        tuple(message.patterns),
+        message.client,
+    )
+
+
+def _decode_change_subscriptions(body: bytes) -> ChangeSubscriptionsOperation:
+    message = internal_pb2.ChangeSubscriptions.FromString(body)
+    return ChangeSubscriptionsOperation(
+        message.group_id, message.consumer_id, message.joined, tuple(message.added), tuple(message.removed)
     )
 
 
@@ -599,6 +651,7 @@ _MEMBER_DECODERS: dict[int, Callable[[bytes], MemberChange]] = {
     internal_pb2.JOIN_GROUP: _decode_join_group,
     internal_pb2.LEAVE_GROUP: _decode_leave_group,
     internal_pb2.RELEASE_PARTITIONS: _decode_release_partitions,
+    internal_pb2.CHANGE_SUBSCRIPTIONS: _decode_change_subscriptions,
 }
 _DECODERS: dict[int, Callable[[bytes], Operation]] = {
     internal_pb2.CREATE_STREAM: _decode_create_stream,
@@ -615,4 +668,5 @@ _DECODERS: dict[int, Callable[[bytes], Operation]] = {
     **mirror_operations.DECODERS,
     **replica_operations.DECODERS,
     **broker_operations.DECODERS,
+    **access.DECODERS,
 }

@@ -31,6 +31,7 @@ from typing import TypeAlias
 from google.protobuf.message import DecodeError
 
 from liftbridge.core.metadata import mirrors
+from liftbridge.core.metadata.access import AccessTable, ChangeAccessOperation, StoredToken
 from liftbridge.core.metadata.broker_operations import (
     BrokerOperation,
     Impairment,
@@ -56,9 +57,11 @@ from liftbridge.core.metadata.model import (
     decode_agreement,
     decode_guarantees,
     decode_mirror,
+    decode_queues,
     decode_settings,
     encode_guarantees,
     encode_mirror,
+    encode_queues,
     encode_settings,
 )
 from liftbridge.core.metadata.nats_gaps import NO_GAPS, decode_gaps, encode_gaps
@@ -91,6 +94,7 @@ from liftbridge.core.metadata.stream_operations import StreamOperation
 from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.feature_levels import FeatureLevel
+from liftbridge.protocol.grants import grant_of
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
 
@@ -112,7 +116,7 @@ class SnapshotError(ValueError):
 
 
 class ClusterState:
-    """The cluster's metadata state machine, which holds streams, partitions, consumer groups and brokers."""
+    """The cluster's metadata state machine, which holds streams, consumer groups, brokers and access."""
 
     def __init__(self) -> None:
         self._applied_index = 0
@@ -127,6 +131,7 @@ class ClusterState:
         self._preferred: Counter[str] = Counter()
         self._groups = ConsumerGroupTable()
         self._brokers = BrokerRegistry()
+        self._access = AccessTable()
         self._feature_level = 0
         self._upgraded_index = 0
         self._balancing = False
@@ -160,6 +165,11 @@ class ClusterState:
     def registry(self) -> BrokerRegistry:
         """The broker registry, for elections. Callers must not change it."""
         return self._brokers
+
+    @property
+    def access(self) -> AccessTable:
+        """The stored tokens and grants. Callers must not change them, and a snapshot replaces the object."""
+        return self._access
 
     @property
     def balancing(self) -> bool:
@@ -252,6 +262,8 @@ class ClusterState:
             self._brokers.check(operation, self._hosts(operation.broker))
             if isinstance(operation, SetMaintenanceFlagOperation):
                 check_removal(operation, self._streams.values(), self._brokers)
+        elif isinstance(operation, ChangeAccessOperation):
+            self._access.check(operation)
         elif not isinstance(operation, ReplicaOperation | RebalanceOperation | FinishUpgradeOperation):
             self._check_partitions(operation)
 
@@ -293,6 +305,9 @@ class ClusterState:
             outcome = self._apply_to_cluster(index, operation)
         elif isinstance(operation, RebalanceOperation):
             self._balancing = not operation.end
+            outcome = ClusterOperationResult(())
+        elif isinstance(operation, ChangeAccessOperation):
+            self._access.apply(operation)
             outcome = ClusterOperationResult(())
         elif isinstance(operation, FinishUpgradeOperation):
             if self._feature_level < FeatureLevel.SAFE_DEFAULTS <= level:
@@ -353,6 +368,8 @@ class ClusterState:
             feature_level=self._feature_level,
             upgraded_index=self._upgraded_index,
             balancing=self._balancing,
+            grants=[grant._asdict() for grant in self._access.grants()],
+            tokens=[token.encode() for token in self._access.tokens.values()],
             deletions=[
                 internal_pb2.NotedDeletion(name=name, index=index) for name, index in self._deletions.items()
             ],
@@ -383,6 +400,9 @@ class ClusterState:
             restored._deletions = {deletion.name: deletion.index for deletion in message.deletions}
             restored._groups = ConsumerGroupTable.decode(message.groups)
             restored._brokers = BrokerRegistry.decode(message.brokers)
+            restored._access = AccessTable(
+                map(grant_of, message.grants), map(StoredToken.decode, message.tokens)
+            )
         except (DecodeError, OperationError) as error:
             raise SnapshotError(f"the snapshot is damaged: {error}") from error
         restored._applied_index = message.applied_index
@@ -489,6 +509,7 @@ class ClusterState:
             guarantees=guarantees,
             after_deletion=self._deletions.get(operation.name, 0),
             wanted_replicas=operation.wanted_replicas,
+            created_index=index if level >= FeatureLevel.GROUP_PATTERNS else 0,
         )
         return stream if operation.mirror is None else mirrors.created(stream, operation.mirror)
 
@@ -632,6 +653,8 @@ def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
         key_fence=stream.key_fence,
         earlier_counts=stream.earlier_counts,
         skips=[skip._asdict() for skip in stream.skips],
+        queues=encode_queues(stream.queues),
+        created_index=stream.created_index,
     )
 
 
@@ -685,6 +708,8 @@ def _decode_stream(message: internal_pb2.StreamState) -> StreamRecord:
             SkippedMessage(skip.group_id, skip.partition, skip.offset, skip.leader_epoch)
             for skip in message.skips
         ),
+        queues=decode_queues(message.queues),
+        created_index=message.created_index,
     )
 
 

@@ -21,10 +21,12 @@ from liftbridge.core.metadata.model import (
     StreamSettings,
 )
 from liftbridge.core.metadata.pausing import no_such_partition
+from liftbridge.core.metadata.queue_edits import check_queue_edit, with_queue_edit
 from liftbridge.core.metadata.skips import with_skip, without_skips
 from liftbridge.core.metadata.stream_operations import (
     AgreeOnDeletionsOperation,
     ClearSkipsOperation,
+    EditQueueOperation,
     EditStreamOperation,
     EraseMessagesOperation,
     FenceKeysOperation,
@@ -52,6 +54,9 @@ def check_change(stream: StreamRecord, operation: StreamOperation) -> None:
                 f"stream {stream.name!r} was not changed, because the check of its keys took too long or "
                 "another change came between; repeat the edit",
             )
+        return
+    if isinstance(operation, EditQueueOperation):
+        check_queue_edit(stream, operation)
         return
     if isinstance(operation, FenceKeysOperation | ClearSkipsOperation):
         return
@@ -84,6 +89,8 @@ def _check_offsets_hold(stream: StreamRecord, partition: int, leader_epoch: int)
 
 def changed(index: int, stream: StreamRecord, operation: StreamOperation, level: int) -> StreamRecord:
     """Return the stream after an operation that has passed `check_change`. `level` is the one in effect."""
+    if isinstance(operation, EditQueueOperation):
+        return with_queue_edit(stream, operation)
     if isinstance(operation, EraseMessagesOperation):
         return with_erased(stream, operation)
     if isinstance(operation, GiveUpOffsetsOperation):

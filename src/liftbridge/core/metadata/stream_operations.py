@@ -24,6 +24,7 @@ from liftbridge.core.metadata.model import (
 from liftbridge.core.metadata.operation_format import decode_stream_id, envelope
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.feature_levels import FeatureLevel
+from liftbridge.protocol.queue_settings import QueueSettings
 from liftbridge.protocol.stream_settings import level_of_settings
 
 
@@ -72,6 +73,26 @@ class EditStreamOperation:
             key_fence=self.key_fence,
         )
         return envelope(internal_pb2.EDIT_STREAM, body)
+
+
+@dataclass(frozen=True, slots=True)
+class EditQueueOperation:
+    """The operation that edits the settings of a group's queue. The attributes are as in a stream's edit."""
+
+    name: str
+    stream_id: uuid.UUID
+    group: str
+    settings: QueueSettings
+    reset: tuple[str, ...] = ()
+
+    level = FeatureLevel.QUEUE_SETTINGS
+
+    def encode(self) -> bytes:
+        settings = internal_pb2.QueueSettings(group=self.group, **self.settings.given())
+        body = internal_pb2.EditQueue(
+            name=self.name, stream_id=self.stream_id.bytes, settings=settings, reset=self.reset
+        )
+        return envelope(internal_pb2.EDIT_QUEUE, body)
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,6 +310,7 @@ class ClearSkipsOperation:
 
 StreamOperation: TypeAlias = (
     EditStreamOperation
+    | EditQueueOperation
     | FenceKeysOperation
     | PurgeStreamOperation
     | EraseMessagesOperation
@@ -310,6 +332,17 @@ def _decode_edit(body: bytes) -> EditStreamOperation:
         remove_subjects=tuple(message.remove_subjects),
         guarantees=decode_guarantees(message.guarantees),
         key_fence=message.key_fence,
+    )
+
+
+def _decode_queue_edit(body: bytes) -> EditQueueOperation:
+    message = internal_pb2.EditQueue.FromString(body)
+    return EditQueueOperation(
+        message.name,
+        decode_stream_id(message.stream_id),
+        message.settings.group,
+        QueueSettings.of_message(message.settings),
+        tuple(message.reset),
     )
 
 
@@ -395,4 +428,5 @@ DECODERS: dict[int, Callable[[bytes], StreamOperation]] = {
     internal_pb2.ERASE_MESSAGES: _decode_erase,
     internal_pb2.SKIP_MESSAGE: _decode_skip,
     internal_pb2.CLEAR_SKIPS: _decode_clear_skips,
+    internal_pb2.EDIT_QUEUE: _decode_queue_edit,
 }

@@ -22,13 +22,13 @@ from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import ACTIVITY_STREAM as ACTIVITY_STREAM
 from liftbridge.protocol.names import CURSORS_STREAM as CURSORS_STREAM
-from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, STREAM_NAME
+from liftbridge.protocol.names import MAX_NAME_LENGTH as MAX_NAME_LENGTH
 from liftbridge.protocol.names import RESERVED_NAMES as RESERVED_NAMES
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 from liftbridge.protocol.subjects import has_wildcards
 
-MAX_NAME_LENGTH = 249
 MAX_PARTITIONS = 100_000
 # nats-server reads at most 4096 bytes of a command line. A subject shares this space with a reply subject or
 # a queue group.
@@ -38,8 +38,6 @@ MAX_SUBJECTS = 256
 MAX_SHARING_PARTITIONS = 128
 MAX_GROUP_BYTES = 1024
 
-# A valid stream name. `\w` matches Unicode letters and digits, not only ASCII.
-_NAME = re.compile(r"(?:[\w.:@-]|%[0-9A-Fa-f]{2})+")
 # The first tokens of the subjects that NATS reserves for itself.
 _NATS_TOKENS = frozenset({"$SYS", "$JS", "$NRG"})
 # Spaces and control characters, which NATS does not allow in subjects and groups.
@@ -275,7 +273,7 @@ def shown(value: str | bytes) -> str:
 
 def is_stream_name(text: str) -> bool:
     """Whether a stream can have this name."""
-    return len(text) <= MAX_NAME_LENGTH and _NAME.fullmatch(text) is not None
+    return len(text) <= MAX_NAME_LENGTH and STREAM_NAME.fullmatch(text) is not None
 
 
 def _check_name(name: str) -> None:
@@ -290,7 +288,7 @@ def _check_name(name: str) -> None:
             f"the stream name {shown(name)} has letters and accents as separate characters; "
             f"write {unicodedata.normalize('NFC', name)!r} in Unicode's composed form (NFC)"
         )
-    if not _NAME.fullmatch(name):
+    if not STREAM_NAME.fullmatch(name):
         raise invalid(
             f"the stream name {shown(name)} contains characters other than letters, digits and ._:@- ; "
             "write other characters percent-encoded, such as %2F for a slash"

@@ -166,6 +166,8 @@ class QueueStateMachine(JobLeaseTracker):
             keys: in an ordered queue, the hash of each message's key, or NO_KEY.
         """
         first = plan.first
+        if not self.state.keeps_order:
+            keys = [NO_KEY] * len(keys)
         if bool(self._order.open_without_keys) != (plan.kind is ReadKind.OPEN_JOB_KEYS):
             return []  # until the keys of all open jobs are known, no other read is of use
         match plan.kind:

@@ -28,6 +28,7 @@ from liftbridge.core.queues.state import MILLISECOND, ClockReading, QueueState, 
 from liftbridge.core.queues.stored import encode
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.queue_settings import QueueSettings
 from liftbridge.protocol.reasons import Reason
 
 DEFAULT_LEASE_MS = 10_000
@@ -90,6 +91,13 @@ class JobLeaseTracker:
 
     def open(self, request: pb.Open, now: ClockReading) -> WorkerCallState:
         """Register a new call of a worker. The caller must then pass its first request to `handle`."""
+        if request.ordered and self.state.declared.ordered is False:
+            raise MetadataError(
+                Reason.FAILED_PRECONDITION,
+                f"this worker asks for an ordered queue, but an operator has turned off the order of queue "
+                f"{shown(request.group)}; start the worker without `ordered`, or run `liftbridge queue edit` "
+                "with --ordered",
+            )
         replaced = "a newer call has the same worker id; each run of a worker needs its own"
         if (known := self._workers.get(request.worker)) is not None and request.attempt < known.attempt:
             raise MetadataError(Reason.ABORTED, replaced)
@@ -101,9 +109,8 @@ class JobLeaseTracker:
         inherited = worker.inherited
         self._end_reserve(worker, keep={each.offset for each in request.working})
         call.lost = self._claim(worker, request.working, inherited=inherited)
-        if request.ordered and not self.state.ordered:
-            self.state.ordered = True
-            self.enter_order([*self._jobs.plain, *self._jobs.tracked])
+        if request.ordered:
+            self._begin_order()
         settings = self.state.settings
         for name in vars(settings):
             setattr(settings, name, getattr(request, name) or getattr(settings, name))
@@ -213,6 +220,7 @@ class JobLeaseTracker:
             self.changed = True
         if not self._jobs.ready:
             self._released.clear()
+        self._end_order()
 
     def _has_reserve_expired(self, worker: WorkerState, now: int) -> bool:
         """Return whether the prefetched jobs of a worker may be given to others."""
@@ -293,6 +301,31 @@ class JobLeaseTracker:
         self.changed |= bool(offsets)
 
     # -- order -------------------------------------------------------------------------------------------
+
+    def declare(self, settings: QueueSettings) -> bool:
+        """Adopt the settings that an operator has given the queue.
+
+        Returns False, and changes nothing, if the queue has to be loaded again for that. It then reads the
+        keys of its jobs anew, and its workers have to ask again.
+        """
+        if self.state.ordered and (settings.ordered is False) != (self.state.declared.ordered is False):
+            return False
+        self.state.declared = settings
+        if settings.ordered:
+            self._begin_order()
+        return True
+
+    def _begin_order(self) -> None:
+        if not self.state.ordered:
+            self.state.ordered = self.changed = True
+            self.enter_order([*self._jobs.plain, *self._jobs.tracked])
+
+    def _end_order(self) -> None:
+        """Leave the order that an operator has turned off, once it holds back no job."""
+        state = self.state
+        if state.ordered and not (state.keeps_order or self._order.waiting or self._order.open_without_keys):
+            state.ordered = False
+            self.changed = True
 
     def enter_order(self, offsets: Collection[int]) -> None:
         """In an ordered queue, have the keys of these newly opened jobs read before the next delivery."""
@@ -428,7 +461,7 @@ class JobLeaseTracker:
     def _fail(self, offset: int, reason: str, after_ms: int | None, now: ClockReading) -> None:
         job = self._jobs.change(offset)
         job.failures += 1
-        if job.failures >= self.state.settings.max_deliver:
+        if job.failures >= self.state.retries.max_deliver:
             self._mark_dying(offset, reason)
             return
         if after_ms is None:
@@ -439,7 +472,7 @@ class JobLeaseTracker:
             self._jobs.make_ready((offset,))
 
     def _delay_ms(self, failures: int) -> int:
-        settings = self.state.settings
+        settings = self.state.retries
         return min(settings.retry_delay_ms << min(failures - 1, 32), settings.max_retry_delay_ms)
 
     def _mark_dying(self, offset: int, reason: str) -> None:

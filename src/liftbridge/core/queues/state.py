@@ -12,6 +12,7 @@ from liftbridge.core.queues.delays import LongestJobDelayTracker
 from liftbridge.core.queues.jobs import OpenJobTable
 from liftbridge.core.queues.order import KeyOrder
 from liftbridge.core.queues.spans import DelayedJobRangeIndex
+from liftbridge.protocol.queue_settings import NO_QUEUE_SETTINGS, QueueSettings
 
 MILLISECOND = 1_000_000
 MAX_RESERVE_MS = 3000
@@ -31,6 +32,15 @@ class RetrySettings:
     max_deliver: int = 5
     retry_delay_ms: int = 1000
     max_retry_delay_ms: int = 300_000
+
+    def overridden_by(self, declared: QueueSettings) -> RetrySettings:
+        """Return the settings in effect, since those of an operator take precedence."""
+        return RetrySettings(
+            declared.max_deliver or self.max_deliver,
+            declared.retry_delay_ms or self.retry_delay_ms,
+            # A maximum that the operator has not chosen must not shorten the operator's delay.
+            declared.max_retry_delay_ms or max(self.max_retry_delay_ms, declared.retry_delay_ms or 0),
+        )
 
 
 @dataclass
@@ -156,7 +166,9 @@ class QueueState:
         absent: how many offsets from `next` on had no message when the queue was created.
         ahead: offsets from `next` on that an earlier leader has delivered. They are open or finished.
         log_epoch: an upper bound on the leader epochs of the messages that were read.
-        ordered: whether the jobs of each key run one at a time, in offset order. Once set, it stays set.
+        ordered: whether the jobs of each key run one at a time, in offset order. After an operator has
+            turned that off, it stays set until no job waits for its key any more.
+        declared: the settings that an operator has given the queue. The metadata stores them.
         lost_at: when retention last removed one of the queue's jobs, in ns since the epoch.
         earlier_deaths: how many jobs had died when the last one was done. It is not stored, and is None
             until a job is done after the state was loaded.
@@ -179,3 +191,14 @@ class QueueState:
     counts: QueueCounters = field(default_factory=QueueCounters)
     letters: DeadLetterRange = field(default_factory=DeadLetterRange)
     earlier_deaths: int | None = field(default=None, compare=False)
+    declared: QueueSettings = field(default=NO_QUEUE_SETTINGS, compare=False)
+
+    @property
+    def retries(self) -> RetrySettings:
+        """The retry settings in effect."""
+        return self.settings.overridden_by(self.declared)
+
+    @property
+    def keeps_order(self) -> bool:
+        """Whether the jobs of each key run one at a time from now on."""
+        return self.ordered if self.declared.ordered is None else self.declared.ordered

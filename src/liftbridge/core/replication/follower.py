@@ -133,6 +133,8 @@ class FollowerStateMachine(FollowerStateMachineBase):
         leader_start: the start of the leader's log, as last received.
     """
 
+    __slots__ = ("_accepted", "_partition", "_sessions")
+
     _log: LogView
 
     def __init__(

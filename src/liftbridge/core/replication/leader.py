@@ -91,6 +91,8 @@ class LeaderStateMachine(LeaderStateMachineBase):
         may_be_replaced: whether a change of the leader that this one has proposed can still be applied.
     """
 
+    __slots__ = ("_guarantees", "_handed_over_since", "_only_sends", "_replaceable_epoch")
+
     isr: IsrTracker
     _log: LogView
 

@@ -1,7 +1,7 @@
 """The states of a replica's intake from NATS, and the plan with which a new leader takes over.
 
-`broker/partitions/replica/nats_intake.py` carries these out. The state alone determines what happens to a
-message:
+`broker/partitions/intake/nats_intake.py` carries these out. The state alone determines what happens to a
+message from NATS:
 
 | state | the replica | a message is |
 |---|---|---|
@@ -15,8 +15,13 @@ message:
 | `STORING` | leads | stored |
 | `TRANSFERRING` | is transferring its leadership | queued for its successor |
 
+The messages of gRPC calls are stored in `STORING`. In the states `PASSABLE`, they wait for the older messages
+from NATS, unless that could mean waiting for NATS itself. They then *pass* those, which is permitted because
+the messages of different publishers have no order before their acks.
+
 Invariants:
-- Held messages come first. Once a leader's standby holds messages, only `RECOVERED` leads back to `STORING`.
+- Among messages from NATS, held ones come first. Once a leader's standby holds messages, only `RECOVERED`
+  leads back to `STORING`.
 - A takeover counts as free of gaps only if it is the partition's first, or if the old leader passes on the
   messages that it holds.
 
@@ -64,6 +69,8 @@ LEADING = frozenset(IntakeState) - NOT_LEADING
 # The states in which the sink queues messages unchanged, and those in which a leader's standby holds them.
 QUEUEING = frozenset({_S.STARTING, _S.TRANSFERRING})
 HOLDING = frozenset({_S.MERGING, _S.RECOVERING, _S.BLOCKED})
+# A new leader is in one of the first two states until it has drained its standby and found its predecessor.
+PASSABLE = frozenset({_S.IDLE, _S.LISTENING, _S.MERGING, _S.RECOVERING})
 
 
 def _unchanged(*states: IntakeState) -> dict[IntakeState, IntakeState]:

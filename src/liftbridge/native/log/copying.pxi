@@ -62,7 +62,7 @@ cdef uint64_t position_for_follower(LogSegment segment, window* w, int64_t offse
     """Return the file position at which to start scanning for a follower whose log ends at `offset` in `epoch`."""
     cdef batch_info info
     cdef size_t entry = segment.index.entry_at(offset)
-    if segment.index.offset_of(entry) == offset:
+    if segment.index.offset_of(entry) == offset and segment.last_epoch > epoch:
         if window_batch(w, segment.index.entries[entry].position, &info) == NULL:
             _raise_for(w, segment.path)
         if info.epoch > epoch:

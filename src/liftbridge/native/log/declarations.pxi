@@ -51,6 +51,7 @@ cdef extern from "native/shared/batch.h" nogil:
         bint has_key
         bint has_value
         bint has_link
+        bint is_for_nats
         int64_t timestamp
         int64_t expiry
         uint64_t producer
@@ -92,6 +93,18 @@ cdef extern from "native/shared/batch.h" nogil:
     int64_t batch_first_since(const uint8_t* records, const batch_info* info, int64_t timestamp)
     int64_t batch_last_expiry(
         const uint8_t* records, const batch_info* info, const clock_errors* clock, int64_t bound, bint keys_stay)
+
+cdef extern from "native/shared/unstamped.h" nogil:
+    enum:
+        RECORD_LINK_HEADER
+
+    ctypedef struct record_stamp:
+        int64_t timestamp
+        uint32_t delta
+        uint16_t attributes
+        bint has_links
+
+    uint8_t* records_stamp(uint8_t* out, const uint8_t* records, const uint8_t* end, record_stamp* stamp)
 
 cdef extern from "native/shared/headers.h" nogil:
     size_t canonical_copy(uint8_t* out, const uint8_t* fields, size_t length)
@@ -174,6 +187,7 @@ cdef extern from "native/log/segment.h" nogil:
     int write_zeros(int fd, size_t length, uint64_t position)
     int write_all(int fd, const uint8_t* data, size_t length, uint64_t position)
     int truncate_to(int fd, uint64_t length)
+    void skip_access_times(int fd)
     const uint8_t* window_at(window* w, uint64_t position, size_t needed)
     const uint8_t* window_bad(window* w, uint64_t position, const char* reason)
     const uint8_t* window_batch(window* w, uint64_t position, batch_info* info)

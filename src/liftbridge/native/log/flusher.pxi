@@ -5,10 +5,9 @@
 
 cdef enum:
     MAX_FLUSHED_LOGS = 256  # per flush; applies separately to delayed and immediate requests
-    PARALLEL_SYNCS_COUNT = 4  # SYNC_THREADS in sync.h
 
 MAX_LOGS = MAX_FLUSHED_LOGS
-PARALLEL_SYNCS = PARALLEL_SYNCS_COUNT
+PARALLEL_SYNCS = SYNC_THREADS
 LATENCY_BOUNDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
 
 
@@ -96,7 +95,7 @@ cdef class GroupCommitFlusherBase:
             else:
                 descriptors.append(descriptor)
                 self.take_for_thread(log)
-        self._files_taken = min(len(descriptors), PARALLEL_SYNCS_COUNT)  # these begin at once
+        self._files_taken = min(len(descriptors), SYNC_THREADS)  # these begin at once
         if descriptors:
             self._thread.begin(descriptors)
             self._poller.syncing = True

@@ -57,7 +57,7 @@ typedef struct {
 
 /* ---- the partition of a key ---- */
 
-static uint32_t crc32_steps[256];
+static uint32_t crc32_steps[4][256]; /* for a byte that 0 to 3 others follow */
 
 static void crc32_init(void)
 {
@@ -65,16 +65,25 @@ static void crc32_init(void)
         uint32_t crc = byte;
         for (int bit = 0; bit < 8; bit++)
             crc = crc >> 1 ^ (crc & 1 ? 0xEDB88320u : 0);
-        crc32_steps[byte] = crc;
+        crc32_steps[0][byte] = crc;
     }
+    for (int n = 1; n < 4; n++)
+        for (uint32_t byte = 0; byte < 256; byte++)
+            crc32_steps[n][byte] = crc32_steps[n - 1][byte] >> 8 ^ crc32_steps[0][crc32_steps[n - 1][byte] & 0xFF];
 }
 
 /* Equals `partition_of_key` in protocol/keys.py, which uses the CRC-32 of zlib. */
 static inline uint32_t key_partition(const uint8_t *key, size_t length, uint32_t partitions)
 {
     uint32_t crc = 0xFFFFFFFFu;
-    for (size_t i = 0; i < length; i++)
-        crc = crc >> 8 ^ crc32_steps[(crc ^ key[i]) & 0xFF];
+    size_t i = 0;
+    for (; i + 4 <= length; i += 4) {
+        crc ^= load_u32(key + i);
+        crc = crc32_steps[3][crc & 0xFF] ^ crc32_steps[2][crc >> 8 & 0xFF] ^ crc32_steps[1][crc >> 16 & 0xFF] ^
+              crc32_steps[0][crc >> 24];
+    }
+    for (; i < length; i++)
+        crc = crc >> 8 ^ crc32_steps[0][(crc ^ key[i]) & 0xFF];
     return ~crc % partitions;
 }
 

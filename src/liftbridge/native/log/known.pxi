@@ -34,7 +34,6 @@ cdef extern from "native/log/message_ids.h" nogil:
     void ids_purge(known_ids* ids, int64_t offset)
     void ids_expire(known_ids* ids, int64_t now)
     int ids_merge(known_ids* ids, const id_table* other)
-    void ids_add(known_ids* ids, const message_id* message, int64_t offset, int64_t timestamp)
 
 cdef extern from "native/log/producers.h" nogil:
     ctypedef struct known_producers:
@@ -49,9 +48,6 @@ cdef extern from "native/log/producers.h" nogil:
     uint64_t PLACE_UNACKED(uint64_t place)
     uint64_t producers_next(const known_producers* table, uint64_t producer)
     int64_t producers_find(const known_producers* table, uint64_t producer, uint64_t number)
-    void producers_add(
-        known_producers* table, uint64_t producer, uint64_t number, uint64_t unacked, int64_t offset, int64_t timestamp
-    )
     void producers_pass(known_producers* table, uint64_t producer, uint64_t number, uint64_t unacked, int64_t now)
     void producers_truncate(known_producers* table, int64_t offset)
     void producers_complete_since(known_producers* table, int64_t since)
@@ -238,16 +234,8 @@ cdef class DeduplicationState:
         The batch is flagged so that followers and later restarts load the ids too. If the
         append fails, call `truncate`.
         """
-        cdef batch_info info
-        if not self.window or not builder.count:
-            return
-        memset(&info, 0, sizeof(info))
-        info.attributes = BATCH_IDS
-        info.base_offset = offset
-        info.count = builder.count
-        info.raw_length = <uint32_t>(builder.length - BATCH_HEADER)
-        load_deduplication(self, builder.buf + BATCH_HEADER, &info, BATCH_IDS)
-        builder.attributes |= BATCH_IDS
+        if self.window and builder.count:
+            self.learn(builder, BATCH_HEADER, builder.count, offset, True)
 
     def expire(self, int64_t now):
         """Forget the ids that are older than the deduplication window."""
@@ -270,23 +258,23 @@ cdef class DeduplicationState:
         length[0] = known_id.length
         return known_id.data
 
-    cdef void add(
-        self, const uint8_t* headers, size_t length, const uint8_t* key, size_t key_length, int64_t offset,
-        int64_t timestamp,
-    ) noexcept nogil:
-        cdef message_id known_id = scoped_id(headers, length, key, key_length)
-        ids_add(<known_ids*> self.ids, &known_id, offset, timestamp)
+    cdef void learn(self, BatchBuilder batch, size_t start, uint32_t count, int64_t base, bint has_ids) noexcept nogil:
+        cdef batch_info info
+        info.base_offset = base
+        info.count = count
+        info.raw_length = <uint32_t> (batch.length - start)
+        if has_ids:
+            batch.attributes |= BATCH_IDS
+        if has_ids or batch.attributes & BATCH_NUMBERS:
+            known_learn(
+                <known_ids*> self.ids if has_ids else NULL, <known_producers*> self.producers, batch.buf + start, &info,
+            )
 
     cdef int64_t find_number(self, uint64_t producer, uint64_t number) noexcept nogil:
         return producers_find(<known_producers*> self.producers, producer, number)
 
     cdef bint rules_out(self, uint64_t producer, int64_t sent) noexcept nogil:
         return producers_rule_out(<known_producers*> self.producers, producer, sent)
-
-    cdef void add_number(self, uint64_t producer, uint64_t place, int64_t offset, int64_t timestamp) noexcept nogil:
-        producers_add(
-            <known_producers*> self.producers, producer, PLACE_NUMBER(place), PLACE_UNACKED(place), offset, timestamp,
-        )
 
     cdef void pass_number(self, uint64_t producer, uint64_t place, int64_t now) noexcept nogil:
         producers_pass(<known_producers*> self.producers, producer, PLACE_NUMBER(place), PLACE_UNACKED(place), now)

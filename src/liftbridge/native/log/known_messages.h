@@ -17,14 +17,14 @@ static const char *known_learn(known_ids *ids, known_producers *producers, const
     uint32_t delta;
     record_ref ref;
     for (uint32_t i = 0; i < info->count; i++) {
-        p = record_check(p, end, &delta, &timestamp, &ref);
-        if (p == NULL)
+        const uint8_t *record = p;
+        if ((p = record_check(record, end, &delta, &timestamp, &ref)) == NULL)
             return "a record in it is malformed";
         int64_t offset = info->base_offset + delta;
         message_id id = {0};
         if (ids != NULL)
             id = id_find(ref.payload, p);
-        const uint8_t *key_header = ref.payload - record_header_size(ref.flags) + RECORD_HEADER;
+        const uint8_t *key_header = record + RECORD_HEADER;
         if (ref.flags & RECORD_LINKED && ref.flags & RECORD_HAS_KEY && load_u32(key_header + 8))
             id.scope = load_u64(key_header);
         if (id.length)
@@ -33,7 +33,7 @@ static const char *known_learn(known_ids *ids, known_producers *producers, const
             continue;
         uint64_t producer = load_u64(ref.payload - RECORD_NUMBER_HEADER), place = load_u64(ref.payload - 8);
         if (producer)
-            producers_add(producers, producer, PLACE_NUMBER(place), PLACE_UNACKED(place), offset, timestamp);
+            producers_add(producers, producer, place, offset, timestamp);
     }
     return NULL;
 }

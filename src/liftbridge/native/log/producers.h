@@ -3,7 +3,8 @@
  *
  * A producer has a random id and numbers its messages from 0. The leader stores a number only after all lower numbers
  * that the producer may still resend. For each producer, the table holds the next expected number and the offsets of
- * the messages that may be resent, which are those from its oldest unacked message on.
+ * the messages that may be resent, which are those from its oldest unacked message on. A message that was published to
+ * another stream can also be stored out of order (late_numbers.h).
  *
  * Invariants:
  *
@@ -27,7 +28,7 @@
 #include <string.h>
 
 #include "../shared/batch.h"
-#include "number_runs.h"
+#include "late_numbers.h"
 
 #define PRODUCERS_MAX (1u << 17)               /* 15 MiB */
 #define PRODUCER_EXPIRY (3600 * 1000000000ll)    /* ns after the last message */
@@ -47,7 +48,10 @@ typedef struct producer {
     int64_t used;      /* the time of its last message, in the table's own time */
     struct producer *chain, *older, *newer;
     number_runs runs;
+    late_numbers *late;
 } producer;
+
+static inline size_t numbers_memory(const producer *p) { return runs_memory(&p->runs) + late_memory(p->late); }
 
 typedef struct {
     producer **buckets;
@@ -104,8 +108,9 @@ static void producer_free(known_producers *table, producer *p)
         link = &(*link)->chain;
     *link = p->chain;
     producer_unlink(table, p);
-    table->runs_memory -= runs_memory(&p->runs);
+    table->runs_memory -= numbers_memory(p);
     runs_clear(&p->runs);
+    free(p->late);
     free(p);
     if (--table->count == 0) {
         free(table->buckets);
@@ -179,18 +184,26 @@ static producer *producer_new(known_producers *table, uint64_t id)
  * -1 if out of memory. */
 static inline int producer_append(known_producers *table, producer *p, number_run run, uint64_t oldest)
 {
-    table->runs_memory -= runs_memory(&p->runs);
+    table->runs_memory -= numbers_memory(p);
     if (run.number < p->next)
         runs_cut(&p->runs, run.number, UINT64_MAX);
+    p->late = late_trim(p->late, run.number < p->next ? UINT64_MAX : oldest);
     if (run.number <= oldest)
         runs_clear(&p->runs);
     int status = runs_append(&p->runs, run);
     runs_trim(&p->runs, oldest);
-    table->runs_memory += runs_memory(&p->runs);
+    table->runs_memory += numbers_memory(p);
     p->next = run.number + run.length;
     if (status < 0)
         producer_forget(table, p);
     return status;
+}
+
+static void producer_add_late(known_producers *table, producer *p, number_run run)
+{
+    table->runs_memory -= numbers_memory(p);
+    p->late = late_add(p->late, run);
+    table->runs_memory += numbers_memory(p);
 }
 
 static uint64_t producers_next(const known_producers *table, uint64_t id)
@@ -208,6 +221,8 @@ static int64_t producers_find(const known_producers *table, uint64_t id, uint64_
     if (number >= p->next)
         return number == p->next ? NUMBER_NEXT : NUMBER_EARLY;
     int64_t offset = runs_find(&p->runs, number);
+    if (offset < 0)
+        offset = late_find(p->late, number);
     return offset < 0 ? NUMBER_PASSED : offset;
 }
 
@@ -263,10 +278,10 @@ static producer *producer_touch(known_producers *table, uint64_t id, int64_t now
     return p;
 }
 
-/* Adds the newest message. `unacked` is the number of older messages that its producer may still resend. */
-static void producers_add(known_producers *table, uint64_t id, uint64_t number, uint64_t unacked, int64_t offset,
-                          int64_t timestamp)
+/* Adds the newest message. Unless it is late, a number that is too low means that its producer has begun anew. */
+static inline void producers_add(known_producers *table, uint64_t id, uint64_t place, int64_t offset, int64_t timestamp)
 {
+    uint64_t number = PLACE_NUMBER(place), unacked = PLACE_UNACKED(place);
     producer *p = producer_touch(table, id, timestamp);
     table->end = offset + 1;
     if (p == NULL) {
@@ -276,7 +291,11 @@ static void producers_add(known_producers *table, uint64_t id, uint64_t number, 
     }
     p->end = offset + 1;
     producers_stored_by(table, offset, timestamp);
-    producer_append(table, p, (number_run){number, (uint64_t)offset, 1}, number > unacked ? number - unacked : 0);
+    number_run run = {number, (uint64_t)offset, 1};
+    if (unacked == UNACKED_IF_LATE && number < p->next)
+        producer_add_late(table, p, run);
+    else
+        producer_append(table, p, run, number > unacked ? number - unacked : 0);
 }
 
 /* Records that a number will never be stored, so that later numbers are accepted. */
@@ -292,9 +311,10 @@ static void producers_pass(known_producers *table, uint64_t id, uint64_t number,
 /* Forgets the messages of a producer from an offset on. */
 static void producer_truncate(known_producers *table, producer *p, int64_t offset)
 {
-    table->runs_memory -= runs_memory(&p->runs);
+    table->runs_memory -= numbers_memory(p);
     uint64_t lowest = runs_cut(&p->runs, UINT64_MAX, (uint64_t)offset);
-    table->runs_memory += runs_memory(&p->runs);
+    table->runs_memory += numbers_memory(p);
+    late_cut(p->late, (uint64_t)offset);
     if (p->end > offset)
         p->end = offset;
     if (p->next > lowest)

@@ -4,12 +4,17 @@
  * The producers follow each other, the oldest first. Each is a `saved_producer` and its chunks (number_runs.h), with
  * little-endian integers.
  *
+ * Each run of late numbers follows its producer as another `saved_producer`, with the time LATE_ENTRY. Release 0.9.0
+ * skips these entries as too old.
+ *
  * Invariant: `producers_load` is safe on arbitrary bytes.
  */
 #ifndef LIFTBRIDGE_SAVED_PRODUCERS_H
 #define LIFTBRIDGE_SAVED_PRODUCERS_H
 
 #include "producers.h"
+
+#define LATE_ENTRY INT64_MIN
 
 typedef struct {
     uint64_t id, next;
@@ -33,6 +38,11 @@ static size_t producers_save(const known_producers *table, uint8_t *out)
                 memcpy(out + size + sizeof saved, packed->chunks + packed->first, saved.chunks * sizeof(run_chunk));
         }
         size += sizeof saved + saved.chunks * sizeof(run_chunk);
+        for (uint32_t i = 0; p->late != NULL && i < p->late->count; i++, size += sizeof saved) {
+            saved = (saved_producer){.id = p->id, .timestamp = LATE_ENTRY, .last = p->late->runs[i]};
+            if (out != NULL)
+                memcpy(out + size, &saved, sizeof saved);
+        }
     }
     return size;
 }
@@ -71,8 +81,12 @@ static int producers_load(known_producers *table, const uint8_t *data, size_t si
         size -= sizeof saved;
         if (saved.chunks > size / sizeof(run_chunk))
             return -1;
-        if (saved.timestamp >= since && producer_load(table, &saved, data) < 0)
+        if (saved.timestamp == LATE_ENTRY) {
+            if (table->count && table->newest->id == saved.id)
+                producer_add_late(table, table->newest, saved.last);
+        } else if (saved.timestamp >= since && producer_load(table, &saved, data) < 0) {
             return -1;
+        }
         data += saved.chunks * sizeof(run_chunk);
         size -= saved.chunks * sizeof(run_chunk);
     }

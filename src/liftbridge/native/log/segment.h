@@ -98,6 +98,18 @@ static int allocate_to(int fd, uint64_t from, uint64_t length)
 #endif
 }
 
+/* Keeps reads from setting the access time, which would change the inode after each append. Only its owner may. */
+static void skip_access_times(int fd)
+{
+#if defined(O_NOATIME)
+    int flags = fcntl(fd, F_GETFL);
+    if (flags >= 0)
+        fcntl(fd, F_SETFL, flags | O_NOATIME);
+#else
+    (void)fd;
+#endif
+}
+
 static int truncate_to(int fd, uint64_t length)
 {
     int rc;

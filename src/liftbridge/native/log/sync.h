@@ -1,5 +1,5 @@
 /*
- * A thread that syncs files without the GIL (sync.pxi).
+ * Threads that sync files without the GIL (sync.pxi).
  */
 #ifndef LIFTBRIDGE_SYNC_H
 #define LIFTBRIDGE_SYNC_H
@@ -20,13 +20,15 @@ typedef struct {
 
 typedef struct {
     size_t count;
-    size_t next; /* the first file that no thread has taken */
+    size_t next;   /* the first file that no thread has taken */
+    size_t shares; /* how many of the pointers to this job are still in the pipe, or in a thread */
     sync_file files[];
 } sync_job;
 
 typedef struct {
-    int jobs;    /* the thread reads pointers to jobs here */
-    int results; /* it writes them here when they are done */
+    int jobs;    /* the threads read pointers to jobs here, one for each thread that should help */
+    int results; /* the last one to finish a job writes its pointer here */
+    int threads; /* that are running */
 } sync_pipes;
 
 static int sync_data(int fd) {
@@ -41,62 +43,48 @@ static int sync_data(int fd) {
 #endif
 }
 
-static void *sync_share(void *argument) {
-    sync_job *job = argument;
-    size_t i;
-    while ((i = __atomic_fetch_add(&job->next, 1, __ATOMIC_RELAXED)) < job->count)
-        job->files[i].error = sync_data(job->files[i].fd);
-    return NULL;
-}
-
 static size_t sync_taken(sync_job *job) { return __atomic_load_n(&job->next, __ATOMIC_RELAXED); }
 
-/* Syncs each file. If no helper thread can start, the calling thread syncs them all. */
-static void sync_each(sync_job *job) {
-    pthread_t helpers[SYNC_THREADS - 1];
-    size_t started = 0;
-    while (started + 1 < SYNC_THREADS && started + 1 < job->count &&
-           pthread_create(&helpers[started], NULL, sync_share, job) == 0)
-        started++;
-    sync_share(job);
-    while (started)
-        pthread_join(helpers[--started], NULL);
-}
-
 static void *sync_jobs(void *argument) {
-    sync_pipes pipes = *(sync_pipes *)argument;
+    sync_pipes *pipes = argument;
     sync_job *job;
-    free(argument);
-    while (read(pipes.jobs, &job, sizeof(job)) == sizeof(job)) {
-        sync_each(job);
-        if (write(pipes.results, &job, sizeof(job)) != sizeof(job))
+    size_t i;
+    while (read(pipes->jobs, &job, sizeof(job)) == sizeof(job)) {
+        while ((i = __atomic_fetch_add(&job->next, 1, __ATOMIC_RELAXED)) < job->count)
+            job->files[i].error = sync_data(job->files[i].fd);
+        if (__atomic_sub_fetch(&job->shares, 1, __ATOMIC_ACQ_REL) == 0 &&
+            write(pipes->results, &job, sizeof(job)) != sizeof(job))
             break; /* the reader is gone */
     }
-    close(pipes.jobs);
-    close(pipes.results);
+    if (__atomic_sub_fetch(&pipes->threads, 1, __ATOMIC_ACQ_REL) == 0) {
+        close(pipes->jobs);
+        close(pipes->results);
+        free(pipes);
+    }
     return NULL;
 }
 
-/* Starts the thread, which closes the two descriptors when it ends. Returns 0 or an errno. */
+/* Starts the threads, which close the two descriptors when they end. Returns 0, or an errno if none can start. */
 static int sync_start(int jobs, int results) {
     pthread_t thread;
     sigset_t all, before;
-    int failed;
+    int failed = 0, started = 0;
     sync_pipes *pipes = malloc(sizeof(*pipes));
     if (pipes == NULL)
         return ENOMEM;
-    pipes->jobs = jobs;
-    pipes->results = results;
-    /* Block all signals in the new thread, because Python's main thread must handle them. */
+    *pipes = (sync_pipes){jobs, results, 0};
+    /* Block all signals in the new threads, because Python's main thread must handle them. */
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    failed = pthread_create(&thread, NULL, sync_jobs, pipes);
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
-    if (failed)
-        free(pipes);
-    else
+    for (; started < SYNC_THREADS && (failed = pthread_create(&thread, NULL, sync_jobs, pipes)) == 0; started++)
         pthread_detach(thread);
-    return failed;
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    if (started == 0) {
+        free(pipes);
+        return failed;
+    }
+    __atomic_store_n(&pipes->threads, started, __ATOMIC_RELEASE); /* none ends before the caller closes its pipe */
+    return 0;
 }
 
 #endif

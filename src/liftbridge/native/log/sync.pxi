@@ -1,14 +1,18 @@
-# Syncs files in a native thread that never takes the GIL.
+# Syncs files in native threads that never take the GIL.
 #
 # A Python thread would have to wait for the GIL twice, which takes longer than a sync on a fast disk.
 
 cdef extern from "native/log/sync.h" nogil:
+    enum:
+        SYNC_THREADS
+
     ctypedef struct sync_file:
         int fd
         int error
 
     ctypedef struct sync_job:
         size_t count
+        size_t shares
         sync_file* files
 
     size_t sync_taken(sync_job* job)
@@ -16,14 +20,14 @@ cdef extern from "native/log/sync.h" nogil:
 
 
 cdef class SyncThread:
-    """A native thread that syncs one list of files at a time (`native/log/sync.h`).
+    """A few native threads that sync one list of files at a time (`native/log/sync.h`).
 
     `fileno()` becomes readable when the sync that `begin` has started is over. Then `end` returns the results.
     Raises OSError if no thread or no file descriptor is available.
     """
 
-    cdef int jobs     # the write end of the thread's job pipe
-    cdef int results  # the read end of the thread's result pipe
+    cdef int jobs     # the write end of the threads' job pipe
+    cdef int results  # the read end of the threads' result pipe
     cdef sync_job* running
 
     def __cinit__(self):
@@ -38,7 +42,7 @@ cdef class SyncThread:
             raise OSError(failed, os.strerror(failed))
 
     def __dealloc__(self):
-        # The thread ends when its pipe is closed.
+        # The threads end when their pipe is closed.
         if self.jobs >= 0:
             close(self.jobs)
         if self.results >= 0:
@@ -55,9 +59,10 @@ cdef class SyncThread:
             raise MemoryError
         try:
             job.count = count
+            job.shares = min(max(count, <size_t> 1), <size_t> SYNC_THREADS)
             for i in range(count):
                 job.files[i].fd = descriptors[i]
-            os.write(self.jobs, (<char*> &job)[:sizeof(job)])
+            os.write(self.jobs, (<char*> &job)[:sizeof(job)] * job.shares)
         except BaseException:
             free(job)
             raise

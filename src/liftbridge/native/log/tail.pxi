@@ -64,7 +64,7 @@ cdef class LogReaderBase:
         if is_plain and not (state.erased and offset <= state.erased[len(state.erased) - 1]):
             try:
                 read = active.read_frames(offset, limit, framing, max_bytes, nowait, 0, only, None, state.erased_keys)
-                if read[0] or (only is not None and read[1] > offset):
+                if read[0] or (read[1] > offset and (only is not None or isinstance(framing, RecordEncoder))):
                     return read
             except CorruptBatchError:
                 pass  # the subclass locates the damage

@@ -14,9 +14,9 @@ cdef enum:
     SECTOR_CONTENT = 508  # followed by its checksum
     PAGE_CONTENT = 4064
     FRAMES_PER_RING = 8  # the largest frame has this share of the capacity
-    # A disk writes about this much in the time of one request, so a second copy of a longer tail would cost more than
-    # it saves.
-    MAX_COPIED_TAIL = 32768
+    # The sync of a segment takes three requests: for the data, the file's size, and the disk's cache. A disk writes
+    # about this much in their time, so a second copy of a longer tail would cost more than it saves.
+    MAX_COPIED_TAIL = 98304
     IDENTITY_BYTES = 20
 
 WRITE_AHEAD_PAGE = RING_PAGE
@@ -155,9 +155,10 @@ cdef class WriteAheadRing:
                     log._ring = self
                     self.pending[log] = self.head
                     self.identities.add(log.identity)
-        # At this pace, all pending logs are synced before the room is used up, which keeps the ring about half full.
+        # At this pace, all pending logs are synced before the room is used up, and the window stays two thirds full.
+        # The fuller it is, the more bytes each sync of a segment covers.
         size = stored_frame_size(length)
-        self.syncs_owed += len(self.pending) * size / <double> max(room, size)
+        self.syncs_owed += len(self.pending) * size / <double> max(2 * room, size)
         if not copied:
             return copied
         try:

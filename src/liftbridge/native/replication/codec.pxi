@@ -44,12 +44,13 @@ cdef enum:
     NEW_SESSION = 1
     NEW_HIGH_WATERMARK = 2
     NEW_START = 4
+    NEW_COPIED = 8  # release 0.9.0 does not know it
     # The flags of a batch description.
     HAS_FIRST = 1
     HAS_EPOCH = 2
     IS_WIDE = 4
     # The largest sizes of a data record without its batch descriptions, and of one description.
-    MAX_DATA_BYTES = 40
+    MAX_DATA_BYTES = 48
     MAX_DESCRIPTION_BYTES = 33
 
 cdef list FENCE_REASONS = list(FenceReason)
@@ -139,7 +140,7 @@ cdef class LinkedPartition:
     cdef int64_t alias
     cdef FetchPosition position  # the last one that was sent
     # The values of the last data record. `session` is -1 before the first, and the last two before its first batch.
-    cdef int64_t session, leader_epoch, high_watermark, log_start, next_offset, epoch
+    cdef int64_t session, leader_epoch, high_watermark, log_start, copied, next_offset, epoch
 
     def __init__(self, key, ReplicaFetcher receiver=None):
         self.key = key
@@ -301,12 +302,12 @@ cdef ReplicationDataMessage take_data(Cursor* cursor, LinkedPartition last, Lead
     cdef int64_t flags = take_number(cursor, 1), count = take_number(cursor, 2)
     cdef BatchInfo batch
     cdef list batches = []
-    if flags == NEW_SESSION:
+    if flags & ~NEW_COPIED == NEW_SESSION:
         last.leader_epoch = take_number(cursor, 8)
         last.session = take_number(cursor, 8)
-        last.next_offset = last.epoch = -1
-        flags = NEW_HIGH_WATERMARK | NEW_START
-    elif flags & ~(NEW_HIGH_WATERMARK | NEW_START):
+        last.copied = last.next_offset = last.epoch = -1
+        flags |= NEW_HIGH_WATERMARK | NEW_START
+    elif flags & ~(NEW_HIGH_WATERMARK | NEW_START | NEW_COPIED):
         raise CodecError(f"a data record has unknown flags {hex(flags)}")
     elif last.session < 0 and last.is_declared:
         raise CodecError("a leader sends data for a fetch session that it has not named in any record")
@@ -314,11 +315,15 @@ cdef ReplicationDataMessage take_data(Cursor* cursor, LinkedPartition last, Lead
         last.high_watermark = take_high_watermark(cursor)
     if flags & NEW_START:
         last.log_start = take_number(cursor, 8)
+    if flags & NEW_COPIED:
+        last.copied = take_number(cursor, 8)
     while len(batches) < count:
         batch = take_description(cursor, last)
         batches.append(batch)
         update.payload += batch.size
-    return ReplicationDataMessage(last.leader_epoch, last.session, tuple(batches), last.high_watermark, last.log_start)
+    return ReplicationDataMessage(
+        last.leader_epoch, last.session, tuple(batches), last.high_watermark, last.log_start, -INFINITY, last.copied,
+    )
 
 
 cdef BatchInfo take_description(Cursor* cursor, LinkedPartition last):
@@ -457,13 +462,15 @@ cdef class LeaderCodec(LinkCodec):
             record[5] = NEW_SESSION
             last.session = data.session
             last.leader_epoch = data.leader_epoch
-            last.next_offset = -1
-            last.epoch = -1
+            last.copied = last.next_offset = last.epoch = -1
             out = put_number(put_number(out, data.leader_epoch, 8), data.session, 8)
             out = put_number(put_number(out, data.high_watermark, 8), data.log_start, 8)
         else:
             out = put_changed(out, last.high_watermark, data.high_watermark, &record[5], NEW_HIGH_WATERMARK)
             out = put_changed(out, last.log_start, data.log_start, &record[5], NEW_START)
+        if data.copied >= 0:
+            out = put_changed(out, last.copied, data.copied, &record[5], NEW_COPIED)
+            last.copied = data.copied
         last.high_watermark = data.high_watermark
         last.log_start = data.log_start
         for batch in data.batches:

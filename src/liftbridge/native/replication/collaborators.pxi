@@ -10,7 +10,7 @@ ctypedef object CatchUpWindow  # liftbridge.broker.replication.fill_rate.CatchUp
 ctypedef object BatchSender  # liftbridge.broker.replication.followers.BatchSender
 ctypedef object PartitionReplicator  # liftbridge.broker.replication.replicator.PartitionReplicator
 ctypedef object ReplicaLog  # liftbridge.broker.partitions.replica.replica_log.ReplicaLog
-ctypedef object NatsIntake  # liftbridge.broker.partitions.replica.nats_intake.NatsIntake
+ctypedef object NatsIntake  # liftbridge.broker.partitions.intake.nats_intake.NatsIntake
 ctypedef object Log  # liftbridge.log.log.Log
 ctypedef object ReplicaRole  # liftbridge.broker.partitions.replica.role.ReplicaRole
 ctypedef object ReplicaFetcher  # liftbridge.broker.replication.fetcher.ReplicaFetcher

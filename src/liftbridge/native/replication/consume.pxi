@@ -104,6 +104,13 @@ cdef class BatchCutter:
         return p
 
 
+cdef enum:
+    RESPONSES_PER_HANDLER = 2  # of a client with several handlers: one that it works on, and the next
+
+
+cdef class PartitionFeedBase
+
+
 @cython.final
 cdef class UncommittedResponse:
     """A response, and the positions that its commit advances."""
@@ -112,6 +119,9 @@ cdef class UncommittedResponse:
     cdef readonly double sent_at
     cdef readonly bytes fields  # the encoded `ConsumeResponse`, without its id and records
     cdef readonly dict progress
+    cdef readonly PartitionFeedBase feed  # None if it has no records
+    cdef readonly Position position
+    cdef readonly int64_t after, last  # its records have offsets above `after`, and up to `last`
     cdef public object start  # the client's answer to an assignment
     cdef public Event committed  # to be set, if any
 
@@ -125,11 +135,16 @@ cdef class ResponseQueueBase(DeferredReaders):
     cdef Http2MessageStream outlet
     cdef Member member
     cdef readonly int64_t records, _last_id
-    cdef readonly double _committed_at
+    cdef public double _committed_at
     cdef public bint is_draining
     cdef int64_t batches  # uncommitted responses with records
+    cdef int64_t handlers  # how many partitions the client handles at once
 
-    def __init__(self, Http2MessageStream outlet, Member member, WorkWindow window, now, Wakeup advanced, Wakeup room):
+    def __init__(
+        self, Http2MessageStream outlet, Member member, WorkWindow window, int64_t handlers, now, Wakeup advanced,
+        Wakeup room,
+    ):
+        self.handlers = handlers
         self.outlet = outlet
         self.member = member
         self.now = now
@@ -140,6 +155,8 @@ cdef class ResponseQueueBase(DeferredReaders):
         self.room = room
 
     cdef bint is_full(self) except -1:
+        if self.handlers > 1 and not self.window.is_fixed:
+            return self.batches >= RESPONSES_PER_HANDLER * self.handlers
         return self.records >= self.window.max_records or self.batches >= self.window.max_batches
 
     cpdef bint has_room(self) except -1:
@@ -167,9 +184,12 @@ cdef class ResponseQueueBase(DeferredReaders):
             frame = compressor.with_header(head, batch)
         else:
             frame = joined_message(head, <const uint8_t*> batch + GRPC_PREFIX, len(batch) - GRPC_PREFIX)
+        self._write(frame)
+        return response
+
+    cpdef _write(self, bytes frame):
         if self._unsent or not (self.outlet.responding and self.outlet.send_at_once(frame)):
             self._send_later(frame)
-        return response
 
     cpdef advance(self, Position position, int64_t offset):
         """Count a partition as handled up to `offset`, once all responses so far are committed."""
@@ -201,7 +221,7 @@ cdef class ResponseQueueBase(DeferredReaders):
         """Apply commits that have arrived together, and adapt the window to them."""
         cdef UncommittedResponse response
         cdef Position position
-        cdef int64_t commit, records = 0, batches = 0, batches_before, handlings = 0
+        cdef int64_t commit, records = 0, batches = 0, batches_before, handlings = 0, held = self.batches
         cdef double now = self.now()
         cdef bint has_advanced = False
         if not self._uncommitted:
@@ -214,10 +234,15 @@ cdef class ResponseQueueBase(DeferredReaders):
             while self._uncommitted and (<UncommittedResponse> self._uncommitted[0]).id <= commit:
                 response = self._uncommitted.popleft()
                 self._committed_at = now
-                records += response.records
-                batches += response.records > 0
                 if not response.records:
                     self.window.on_notice_committed(now - response.sent_at)
+                elif self.handlers > 1:
+                    self._release(response)
+                    self._measure_alone(response)
+                else:
+                    self._release(response)
+                    records += response.records
+                    batches += 1
                 for position, offset in response.progress.items():
                     position.handled = offset
                     has_advanced = True
@@ -227,13 +252,28 @@ cdef class ResponseQueueBase(DeferredReaders):
         if has_advanced and not self.advanced.is_set:
             self.advanced.set()
         if records:
-            self.records -= records
-            self.batches -= batches
             self.window.on_commit(records, batches, now - since, has_more=self.batches > 0, commits=handlings)
-            if not self.room.is_set:
-                self.room.set()
-            if self.since:
-                self.serve_deferred()
+        if self.batches < held:
+            self.use_room()
+
+    cpdef _release(self, UncommittedResponse response):
+        """Take a response with records out of the window."""
+        self.records -= response.records
+        self.batches -= 1
+        response.feed.batches -= 1
+        if self.handlers > 1:
+            response.feed.changed.wake()
+
+    cpdef _measure_alone(self, UncommittedResponse response):
+        """Adapt the window to a handled response by its age, because commits of other handlers say nothing of it."""
+        self.window.on_commit(response.records, 1, self.now() - response.sent_at - self.window.round_trip)
+
+    cpdef use_room(self):
+        """Let the partitions send, because the window has changed."""
+        if not self.room.is_set:
+            self.room.set()
+        if self.since:
+            self.serve_deferred()
 
     # -- for the subclass to define
 
@@ -247,15 +287,19 @@ cdef class PartitionFeedBase:
 
     cdef readonly ResponseQueueBase _responses
     cdef readonly OwnedPartition _owned
+    cdef readonly Wakeup changed
     cdef public int64_t _last
+    cdef public bint _is_interrupted  # the current subscription is being cancelled, and may send nothing
+    cdef int64_t batches  # its uncommitted responses
     cdef object granted  # the tenure in which records may be sent
     cdef bytes fields
     cdef Py_ssize_t max_bytes
 
     def __init__(
         self, ResponseQueueBase responses not None, OwnedPartition owned, granted, bytes fields not None,
-        Py_ssize_t max_bytes,
+        Py_ssize_t max_bytes, Wakeup changed,
     ):
+        self.changed = changed
         self._responses = responses
         self._owned = owned
         self.granted = granted
@@ -266,7 +310,13 @@ cdef class PartitionFeedBase:
     def room(self) -> int:
         return self.max_bytes if self._may_send() else 0
 
+    cpdef bint _has_its_share(self) except -1:
+        """Return whether more of its records would take the room of partitions that other handlers could work on."""
+        return self._responses.handlers > 1 and self.batches >= RESPONSES_PER_HANDLER
+
     cpdef bint _may_send(self) except -1:
+        if self._is_interrupted or self._has_its_share():
+            return False
         return self._owned.tenure is self.granted and self._responses.has_room()
 
     def send_at_once(self, bytes data not None) -> bool:
@@ -281,6 +331,10 @@ cdef class PartitionFeedBase:
         return True
 
     cpdef _send_records(self, bytes batch, BatchCutter cutter):
-        self._responses.send(self.fields, batch, cutter.count)
-        self._responses.advance(self._owned.position, cutter.last_offset)
-        self._last = cutter.last_offset
+        cdef UncommittedResponse response = self._responses.send(self.fields, batch, cutter.count)
+        response.feed = self
+        response.position = self._owned.position
+        response.after = self._last
+        response.last = self._last = cutter.last_offset
+        response.progress[response.position] = response.last
+        self.batches += 1

@@ -39,7 +39,7 @@ cdef class ReplicaFetcherBase:
             self.partition.contain("replication", error)
 
     cpdef _handle(self, LeaderMessage message, bytes payload):
-        cdef int64_t leader_start = self.machine.leader_start
+        cdef int64_t leader_start = self.machine.leader_start, copied = self.machine.copied
         action = self.machine.receive(message)
         if isinstance(action, AppendBatchesAction):
             self.append(message, (<AppendBatchesAction> action).count, payload)
@@ -49,6 +49,8 @@ cdef class ReplicaFetcherBase:
             self.partition.advance(self.machine._high_watermark)
             if self.listener.standby is not None:
                 self.listener.committed()
+            if self.machine.copied != copied:
+                self.partition.set_copied(self.machine.copied)
             if self.machine.leader_start > leader_start:
                 self.partition.notify_cleaner()
 

@@ -31,11 +31,13 @@ cdef class FollowerStateMachineBase:
     cdef public LogView _log
     cdef public bint damaged, _answered
     cdef int64_t session
+    cdef int64_t copied  # the leader's last `ReplicationDataMessage.copied`, or -1 before its first message
     cdef FetchPosition reported
     cdef double leader_time
 
     def __cinit__(self):
         self.session = NO_SESSION
+        self.copied = -1
         self.leader_time = -INFINITY
 
     @property
@@ -91,6 +93,7 @@ cdef class FollowerStateMachineBase:
         cdef BatchInfo batch
         self.leader_time = max(self.leader_time, data.sent)
         self.leader_start = data.log_start
+        self.copied = data.copied if data.copied >= 0 else data.high_watermark + 1
         for batch in data.batches:
             # A nonempty batch of this epoch that continues the log needs no further checks.
             if not (batch.first == end < batch.next_offset and epoch <= batch.epoch == self.epoch):

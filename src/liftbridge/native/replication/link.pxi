@@ -89,6 +89,7 @@ cdef class LinkToFollowerBase:
         marked: the `position` at which the clock was last sent. The clock is the mark of the link's window.
         mark_step: the number of bytes after which it is sent again.
         max_whole: larger batches are sent in pieces.
+        sends_copied: whether the other server understands `ReplicationDataMessage.copied`.
         round_trip: the seconds that a message and its answer need on the empty link.
         followed_at: the latest time, on this server's Trio clock, at which the other server is known to have been
             following all partitions that it has announced on this link. Initially NEVER.
@@ -100,6 +101,7 @@ cdef class LinkToFollowerBase:
     cdef readonly double followed_at, sent_clock
     cdef readonly int64_t position, marked
     cdef public int64_t mark_step, max_whole
+    cdef public bint sends_copied
     cdef public double round_trip
     cdef LinkOutput link_output
     cdef LeaderCodec codec

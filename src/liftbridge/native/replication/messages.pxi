@@ -114,6 +114,7 @@ cdef class ReplicationDataMessage:
         high_watermark: the leader's high watermark at the time of sending.
         log_start: the start of the leader's log.
         sent: time of sending by the leader's clock. Followers return it to the leader.
+        copied: the offset below which NATS is owed no copies. -1 from release 0.9.0, which copies before it commits.
     """
 
     leader_epoch: int64_t
@@ -122,3 +123,4 @@ cdef class ReplicationDataMessage:
     high_watermark: int64_t
     log_start: int64_t
     sent: cython.double = -INFINITY
+    copied: int64_t = -1

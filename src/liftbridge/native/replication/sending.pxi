@@ -27,7 +27,7 @@ cdef class FetchSession:
     cdef readonly BatchSenderBase sender
     cdef readonly LinkedPartition partition
     cdef readonly int64_t number
-    cdef int64_t sent_high_watermark, sent_log_start
+    cdef int64_t sent_high_watermark, sent_log_start, sent_copied
 
 
 @cython.final
@@ -308,10 +308,13 @@ cdef class PartitionFollowerTrackerBase:
         )
         if data is None:
             return 0
-        if not described and (data.high_watermark, data.log_start) == (
-            session.sent_high_watermark, session.sent_log_start
+        if link.sends_copied:
+            data.copied = self.partition.copied
+        if not described and (data.high_watermark, data.log_start, data.copied) == (
+            session.sent_high_watermark, session.sent_log_start, session.sent_copied
         ):
             return 0
+        session.sent_copied = data.copied
         session.sent_high_watermark = data.high_watermark
         session.sent_log_start = data.log_start
         return link.send_data(session.partition, data, payload)

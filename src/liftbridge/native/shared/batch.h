@@ -58,6 +58,9 @@
  * A link is (offset + 1) * 2, plus 1 if the record at that offset is a tombstone. It is 0 if the key had no record, and
  * all ones if the writer did not know. Only keyed streams have links (log/keys.py).
  *
+ * A message that came through gRPC, and of which NATS gets a copy, has the length of its subject padded with a zero
+ * byte, as protobuf allows. A new flag or mark would make the `log` commands of 0.9.0 report damage after a rollback.
+ *
  * All subscribers get the same payload, to which the server adds only a few bytes (native/log/frames.h).
  *
  * Invariant: batch_check accepts a batch before anything except its length is used, and record_check accepts each
@@ -103,6 +106,9 @@
 #define RECORD_LINKED 16
 #define RECORD_FLAGS (RECORD_HAS_KEY | RECORD_HAS_VALUE | RECORD_EXPIRES | RECORD_NUMBERED | RECORD_LINKED)
 
+#define RECORD_MARKS_AT 14
+#define MARK_NO_ACK 1
+
 #define RECORD_PLACEHOLDER 0x8000 /* only in a record_ref: an expired record, cut off after its key (filter.h) */
 #define RECORD_NONCANONICAL 0x4000 /* only in a record_ref: its headers have to be encoded again (frames.h) */
 
@@ -129,6 +135,7 @@ static inline uint32_t record_header_size(uint16_t flags)
 #define PLACE_BITS 40
 #define PLACE_NUMBER(place) ((place) & ((1ull << PLACE_BITS) - 1))
 #define PLACE_UNACKED(place) ((place) >> PLACE_BITS)
+#define UNACKED_IF_LATE 0xFFFFFF /* the count of a message that is stored after higher numbers of its producer */
 
 #define TAG_KEY (MESSAGE_KEY_FIELD << 3 | 2)
 #define TAG_VALUE (MESSAGE_VALUE_FIELD << 3 | 2)
@@ -163,6 +170,7 @@ typedef struct {
     const uint8_t *subject, *reply, *key, *value, *headers;
     size_t subject_len, reply_len, key_len, value_len, headers_len;
     int has_key, has_value, has_link;
+    int is_for_nats; /* 0 or 1 */
     int64_t timestamp;
     int64_t expiry; /* 0 for never */
     uint64_t producer, place; /* 0 without a number */
@@ -172,7 +180,7 @@ static inline size_t record_size(const record_fields *r)
 {
     size_t size = RECORD_HEADER + 1 + varint_size((uint64_t)r->timestamp);
     if (r->subject_len)
-        size += field_size(r->subject_len);
+        size += field_size(r->subject_len) + r->is_for_nats;
     if (r->reply_len)
         size += field_size(r->reply_len);
     if (r->has_key)
@@ -219,8 +227,16 @@ static inline void record_write(uint8_t *out, const record_fields *r, size_t siz
     }
     *out++ = TAG_TIMESTAMP;
     out = varint_write(out, (uint64_t)r->timestamp);
-    if (r->subject_len)
-        out = field_write(out, TAG_SUBJECT, r->subject, r->subject_len);
+    if (r->subject_len) {
+        *out++ = TAG_SUBJECT;
+        out = varint_write(out, r->subject_len);
+        if (r->is_for_nats) {
+            out[-1] |= 0x80;
+            *out++ = 0;
+        }
+        memcpy(out, r->subject, r->subject_len);
+        out += r->subject_len;
+    }
     if (r->reply_len)
         out = field_write(out, TAG_REPLY, r->reply, r->reply_len);
     if (r->has_key)
@@ -372,6 +388,11 @@ static inline const uint8_t *record_link(const record_ref *ref)
     return ref->payload - (ref->flags & RECORD_NUMBERED ? RECORD_NUMBER_HEADER : 0) - RECORD_LINK_HEADER;
 }
 
+static inline int record_is_for_nats(const record_ref *ref)
+{
+    return ref->subject_len && ref->payload[ref->subject_at - 1] == 0;
+}
+
 static inline const uint8_t *field_skip(const uint8_t *p, const uint8_t *end, uint8_t tag, size_t length)
 {
     uint64_t stored_length;
@@ -379,6 +400,18 @@ static inline const uint8_t *field_skip(const uint8_t *p, const uint8_t *end, ui
         (size_t)(end - p) < length)
         return NULL;
     return p + length;
+}
+
+/* Like varint_read, but without a loop for the nine bytes that a timestamp normally has. */
+static inline const uint8_t *timestamp_read(const uint8_t *p, const uint8_t *end, uint64_t *value)
+{
+    if (end - p < 9 || (~load_u64(p) & 0x8080808080808080ull) || p[8] >= 0x80)
+        return varint_read(p, end, value);
+    uint64_t bits = load_u64(p);
+    bits = (bits & 0x007F007F007F007Full) | (bits & 0x7F007F007F007F00ull) >> 1;
+    bits = (bits & 0x00003FFF00003FFFull) | (bits & 0x3FFF00003FFF0000ull) >> 2;
+    *value = (bits & 0x0FFFFFFF) | bits >> 32 << 28 | (uint64_t)p[8] << 56;
+    return p + 9;
 }
 
 /* Checks the record at p. Returns its end, or NULL if it is invalid. */
@@ -395,7 +428,7 @@ static inline const uint8_t *record_check(const uint8_t *p, const uint8_t *end, 
     ref->flags = flags;
     const uint8_t *payload = p + start, *stop = p + size, *q;
     uint64_t stamp;
-    if (*payload != TAG_TIMESTAMP || (q = varint_read(payload + 1, stop, &stamp)) == NULL)
+    if (*payload != TAG_TIMESTAMP || (q = timestamp_read(payload + 1, stop, &stamp)) == NULL)
         return NULL;
     *delta = load_u32(p + 4);
     *timestamp = (int64_t)stamp;

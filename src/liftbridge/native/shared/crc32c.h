@@ -1,9 +1,9 @@
 /*
  * CRC-32C (Castagnoli) and XXH64, the two checksums of the log.
  *
- * Every batch has a CRC-32C. There are three implementations: the x86 crc32 instruction in three interleaved streams,
- * because it has a latency of three cycles; the ARMv8 instruction; and a table for other processors. crc32c_init()
- * selects one, and must run first.
+ * Every batch has a CRC-32C. There are two implementations: the instruction of x86 or ARMv8 in three interleaved
+ * streams, because it has a latency of three cycles, and a table for other processors. crc32c_init() selects one, and
+ * must run first.
  *
  * XXH64 with seed 0 is the hash of a key. It is stored with the record, so that compaction need not compute it.
  *
@@ -22,7 +22,9 @@
 
 #if defined(__x86_64__)
 #include <nmmintrin.h>
-#define CRC32C_HARDWARE_X86 1
+#define CRC32C_TARGET "sse4.2"
+#define crc32c_add_u64 _mm_crc32_u64
+#define crc32c_add_u8 _mm_crc32_u8
 #elif defined(__aarch64__)
 #include <arm_acle.h>
 #if defined(__linux__)
@@ -31,16 +33,26 @@
 #define HWCAP_CRC32 (1 << 7)
 #endif
 #endif
-#define CRC32C_HARDWARE_ARM 1
+#if defined(__clang__)
+#define CRC32C_TARGET "crc"
+#else
+#define CRC32C_TARGET "+crc"
+#endif
+#define crc32c_add_u64 __crc32cd
+#define crc32c_add_u8 __crc32cb
 #endif
 
 #define CRC32C_POLYNOMIAL 0x82F63B78u /* reflected */
-#define CRC32C_LANE 1024              /* bytes per round of each of the three streams */
+#define CRC32C_LANE_SIZES 2
+#define CRC32C_LONG_LANE 1024
+
+/* The bytes per round of each of the three streams. Three short lanes fit into a sector of the write-ahead log. */
+static const size_t crc32c_lanes[CRC32C_LANE_SIZES] = {CRC32C_LONG_LANE, 168};
 
 typedef uint32_t (*crc32c_function)(uint32_t crc, const uint8_t *data, size_t length);
 
 static uint32_t crc32c_table[8][256];
-static uint32_t crc32c_lane_shift[4][256]; /* the effect of CRC32C_LANE zero bytes on each byte of a CRC */
+static uint32_t crc32c_lane_shift[CRC32C_LANE_SIZES][4][256]; /* the effect of a lane of zeros on each byte of a CRC */
 static crc32c_function crc32c_chosen;
 static const char *crc32c_chosen_name;
 
@@ -68,78 +80,42 @@ static uint32_t crc32c_by_table(uint32_t crc, const uint8_t *data, size_t length
     return ~crc;
 }
 
-static inline uint32_t crc32c_shift_lane(uint32_t crc)
+#if defined(CRC32C_TARGET)
+static inline uint32_t crc32c_shift_lane(uint32_t shift[4][256], uint32_t crc)
 {
-    return crc32c_lane_shift[0][crc & 0xFF] ^ crc32c_lane_shift[1][(crc >> 8) & 0xFF] ^
-           crc32c_lane_shift[2][(crc >> 16) & 0xFF] ^ crc32c_lane_shift[3][crc >> 24];
+    return shift[0][crc & 0xFF] ^ shift[1][(crc >> 8) & 0xFF] ^ shift[2][(crc >> 16) & 0xFF] ^ shift[3][crc >> 24];
 }
 
-#if defined(CRC32C_HARDWARE_X86)
-__attribute__((target("sse4.2")))
+__attribute__((target(CRC32C_TARGET)))
 static uint32_t crc32c_by_hardware(uint32_t crc, const uint8_t *data, size_t length)
 {
     uint64_t a = ~crc;
-    while (length >= 3 * CRC32C_LANE) {
-        uint64_t b = 0, c = 0;
-        for (size_t i = 0; i < CRC32C_LANE; i += 8) {
-            a = _mm_crc32_u64(a, load_u64(data + i));
-            b = _mm_crc32_u64(b, load_u64(data + CRC32C_LANE + i));
-            c = _mm_crc32_u64(c, load_u64(data + 2 * CRC32C_LANE + i));
+    for (int size = 0; size < CRC32C_LANE_SIZES; size++) {
+        size_t lane = crc32c_lanes[size];
+        for (; length >= 3 * lane; data += 3 * lane, length -= 3 * lane) {
+            uint64_t b = 0, c = 0;
+            for (size_t i = 0; i < lane; i += 8) {
+                a = crc32c_add_u64(a, load_u64(data + i));
+                b = crc32c_add_u64(b, load_u64(data + lane + i));
+                c = crc32c_add_u64(c, load_u64(data + 2 * lane + i));
+            }
+            a = crc32c_shift_lane(crc32c_lane_shift[size], (uint32_t)a) ^ (uint32_t)b;
+            a = crc32c_shift_lane(crc32c_lane_shift[size], (uint32_t)a) ^ (uint32_t)c;
         }
-        a = crc32c_shift_lane((uint32_t)a) ^ (uint32_t)b;
-        a = crc32c_shift_lane((uint32_t)a) ^ (uint32_t)c;
-        data += 3 * CRC32C_LANE;
-        length -= 3 * CRC32C_LANE;
     }
-    while (length >= 8) {
-        a = _mm_crc32_u64(a, load_u64(data));
-        data += 8;
-        length -= 8;
-    }
+    for (; length >= 8; data += 8, length -= 8)
+        a = crc32c_add_u64(a, load_u64(data));
     while (length--)
-        a = _mm_crc32_u8((uint32_t)a, *data++);
+        a = crc32c_add_u8((uint32_t)a, *data++);
     return ~(uint32_t)a;
 }
 
 static int crc32c_hardware_present(void)
 {
+#if defined(__x86_64__)
     __builtin_cpu_init();
     return __builtin_cpu_supports("sse4.2");
-}
-#elif defined(CRC32C_HARDWARE_ARM)
-#if defined(__clang__)
-__attribute__((target("crc")))
-#else
-__attribute__((target("+crc")))
-#endif
-static uint32_t crc32c_by_hardware(uint32_t crc, const uint8_t *data, size_t length)
-{
-    uint32_t a = ~crc;
-    while (length >= 3 * CRC32C_LANE) {
-        uint32_t b = 0, c = 0;
-        for (size_t i = 0; i < CRC32C_LANE; i += 8) {
-            a = __crc32cd(a, load_u64(data + i));
-            b = __crc32cd(b, load_u64(data + CRC32C_LANE + i));
-            c = __crc32cd(c, load_u64(data + 2 * CRC32C_LANE + i));
-        }
-        a = crc32c_shift_lane(a) ^ b;
-        a = crc32c_shift_lane(a) ^ c;
-        data += 3 * CRC32C_LANE;
-        length -= 3 * CRC32C_LANE;
-    }
-    while (length >= 8) {
-        a = __crc32cd(a, load_u64(data));
-        data += 8;
-        length -= 8;
-    }
-    while (length--)
-        a = __crc32cb(a, *data++);
-    return ~a;
-}
-
-static int crc32c_hardware_present(void)
-{
-#if defined(__linux__)
+#elif defined(__linux__)
     return (getauxval(AT_HWCAP) & HWCAP_CRC32) != 0;
 #else
     return 1; /* every 64-bit ARM Mac has it */
@@ -150,11 +126,26 @@ static int crc32c_hardware_present(void)
 static int crc32c_hardware_present(void) { return 0; }
 #endif
 
-static void crc32c_init(void)
+static void crc32c_init_shift(uint32_t shift[4][256], size_t lane)
 {
-    static const uint8_t zeros[CRC32C_LANE];
+    static const uint8_t zeros[CRC32C_LONG_LANE];
     uint32_t basis[32];
 
+    /* Appending zeros is a linear operation, so its effect on each bit gives its effect on any value. */
+    for (int bit = 0; bit < 32; bit++)
+        basis[bit] = ~crc32c_by_table(~((uint32_t)1 << bit), zeros, lane);
+    for (int byte = 0; byte < 4; byte++)
+        for (uint32_t value = 0; value < 256; value++) {
+            uint32_t crc = 0;
+            for (int bit = 0; bit < 8; bit++)
+                if (value & (1u << bit))
+                    crc ^= basis[8 * byte + bit];
+            shift[byte][value] = crc;
+        }
+}
+
+static void crc32c_init(void)
+{
     for (uint32_t byte = 0; byte < 256; byte++) {
         uint32_t crc = byte;
         for (int bit = 0; bit < 8; bit++)
@@ -166,17 +157,8 @@ static void crc32c_init(void)
             uint32_t before = crc32c_table[step - 1][byte];
             crc32c_table[step][byte] = (before >> 8) ^ crc32c_table[0][before & 0xFF];
         }
-    /* Appending zeros is a linear operation, so its effect on each bit gives its effect on any value. */
-    for (int bit = 0; bit < 32; bit++)
-        basis[bit] = ~crc32c_by_table(~((uint32_t)1 << bit), zeros, CRC32C_LANE);
-    for (int byte = 0; byte < 4; byte++)
-        for (uint32_t value = 0; value < 256; value++) {
-            uint32_t crc = 0;
-            for (int bit = 0; bit < 8; bit++)
-                if (value & (1u << bit))
-                    crc ^= basis[8 * byte + bit];
-            crc32c_lane_shift[byte][value] = crc;
-        }
+    for (int size = 0; size < CRC32C_LANE_SIZES; size++)
+        crc32c_init_shift(crc32c_lane_shift[size], crc32c_lanes[size]);
     if (crc32c_hardware_present()) {
         crc32c_chosen = crc32c_by_hardware;
         crc32c_chosen_name = "hardware";

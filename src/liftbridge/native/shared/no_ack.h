@@ -9,9 +9,6 @@
 
 #include "headers.h"
 
-#define RECORD_MARKS_AT 14
-#define MARK_NO_ACK 1
-
 typedef struct {
     int64_t offset;
     uint64_t hash;

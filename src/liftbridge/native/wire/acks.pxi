@@ -1,6 +1,6 @@
 # Routes the acks of messages that went through NATS to their publish calls, and fails those whose acks cannot come.
 #
-# Uses: bytes, envelope, reasons, request, read_cycle, nats, ack_queue, parts, ack_decoding, unacked, routes, lanes,
+# Uses: bytes, envelope, reasons, request, read_cycle, nats, ack_queue, parts, ack_decoding, routes, lanes,
 # responses, publish
 
 cdef packed struct ReceivedAck:  # followed by the serialized Ack
@@ -49,7 +49,7 @@ cdef class AckRouter(LocalAckSink):
         del self.calls[call.number]
         call.responses.close()
         if call.subject_stream is not None:
-            call.subject_stream.route.lanes.clear()  # breaks a reference cycle
+            call.subject_stream.route.lanes[0] = None  # breaks a reference cycle
 
     def __len__(self):
         return len(self.calls)
@@ -108,61 +108,56 @@ cdef class AckRouter(LocalAckSink):
             add_ack(call, &ack, 0, 0)
             call.responses.on_finished()
         else:
-            fail_messages([(call.responses, 0)], "INTERNAL", "the message that arrived on the ackInbox is not an ack")
+            text = "the message that arrived on the ackInbox is not an ack"
+            fail_messages(list(call.responses.in_nats.values()), "INTERNAL", text)
 
     # -- messages whose acks will not come
 
     cdef list in_nats(self, size_t above=0, bytes subject=None):
-        """Return the `CallResponses` and the number of each unacked message of this size and subject."""
-        cdef const PartEntry* entry
+        """Return the part and the index of each unacked message above this size, and with this subject."""
         cdef Part part
+        cdef uint32_t index
         cdef list unacked = []
         for part in self.lanes.parts:
             if part.state == IN_NATS and (subject is None or subject == part.lane.subject):
-                entry = part.first_entry()
-                for _ in range(part.header.count):
-                    if entry.size > above and (<CallResponses> part.owner).unacked.find(entry.message) != NULL:
-                        unacked.append((part.owner, entry.message))
-                    entry = next_entry(entry)
+                for index in range(part.header.count):
+                    if part.message(index).waits and part.message(index).size > above:
+                        unacked.append((part, index))
         return unacked
 
     def lose(self, str cause) -> None:
         """Report an unknown outcome for all messages in NATS, because the connection for their acks was lost."""
-        cdef CallResponses responses
+        cdef Part part
         messages = self.in_nats()
-        for responses, _ in messages:
-            responses.lost = True
+        for part, _ in messages:
+            (<CallResponses> part.owner).lost = True
         fail_messages(messages, "OUTCOME_UNKNOWN", f"{cause}: the message may have been stored or not")
 
     def refuse_larger(self, size_t limit, str cause, str behind) -> None:
         """Fail the unacked messages larger than `limit`, after NATS closed the connection over an oversized one.
 
-        If there is exactly one such message, the later messages of its call and stream fail with the cause `behind`.
-        Those of other streams may have overtaken it (net/nats/pacing.py). If there are several such messages, NATS may
-        have accepted some of them, so their outcome is unknown.
+        If there is exactly one such message, the later messages of its call fail with the cause `behind`. If there are
+        several, NATS may have accepted some of them, so their outcome is unknown.
         """
+        cdef Part part
         larger = self.in_nats(limit)
         if len(larger) != 1:
             fail_messages(larger, "OUTCOME_UNKNOWN", text_with_advice("OUTCOME_UNKNOWN", cause).decode())
             return
-        responses, number = larger[0]
-        stream = route_of_unacked(responses, number).name
-        later = [
-            (owner, other) for owner, other in self.in_nats()
-            if owner is responses and other > number and route_of_unacked(owner, other).name == stream
-        ]
+        part, index = larger[0]
+        number = part.message(index).number
+        later = [place for other, place in (<CallResponses> part.owner).in_nats.items() if other > number]
         fail_messages(larger, "MESSAGE_TOO_LARGE", cause)
         fail_messages(later, "PUBLISH_AGAIN", text_with_advice("PUBLISH_AGAIN", behind).decode())
 
     def refuse_subject(self, bytes subject, str cause) -> None:
         """Fail the unacked messages to a subject that NATS has refused. If the stream has acked any message since the
         last refusal, NATS may have accepted some of the failed ones too, so their outcome is unknown."""
-        cdef CallResponses responses
+        cdef Part part
         cdef StreamRoute route
         cdef dict by_route = {}
-        for responses, number in self.in_nats(0, subject):
-            route = route_of_unacked(responses, number)
-            (<list> by_route.setdefault(route, [])).append((responses, number))
+        for part, index in self.in_nats(0, subject):
+            (<list> by_route.setdefault(part.lane.route, [])).append((part, index))
         for route, messages in by_route.items():
             # With `nats-plain`, NATS may have refused only the plain copy, so the message may be stored.
             reason = "OUTCOME_UNKNOWN" if route.acked or route.marks is not None else "INTERNAL"
@@ -172,23 +167,22 @@ cdef class AckRouter(LocalAckSink):
 
 cdef int fail_messages(list messages, str reason, str text) except -1:
     cdef bytes error = encode_error(ERROR_INTERNAL, reason.encode(), text.encode())
-    cdef CallResponses responses
-    for responses, number in messages:
-        if responses.unacked.find(number) != NULL:
-            responses.fail(number, error)
-    for responses in dict(messages):
-        responses.on_finished()
+    cdef Part part
+    cdef dict owners = {}
+    for part, index in messages:
+        (<CallResponses> part.owner).fail(part, part.message(index), error)
+        owners[part.owner] = None
+    for owner in owners:
+        (<CallResponses> owner).on_finished()
     return 0
 
 
 cdef int add_ack(PublishCall call, const DecodedAck* ack, uint64_t stream, uint64_t number) except -1:
     cdef CallResponses responses = call.responses
-    cdef SentMessage* message = responses.unacked.find(number)
+    cdef SentMessage* message
+    cdef OutcomeRange outcome = OutcomeRange(ack.offset, ack.reception, 1, 0, ack.duplicate)
     cdef StreamRoute route
     cdef Part part
-    # Other streams also ack the copy of a message that is in a lane.
-    if message != NULL and (<Part> message.part).state != IN_NATS:
-        return 0
     if stream >= <uint64_t> len(responses.numbered_streams):
         return 0
     route = (<CallStream> responses.numbered_streams[stream]).route
@@ -197,17 +191,17 @@ cdef int add_ack(PublishCall call, const DecodedAck* ack, uint64_t stream, uint6
     route.acked = True
     if number == NO_NUMBER and ack.error != ACK_OK and not is_unary(responses.kind):
         return responses.report(ack.correlation.data, ack.correlation.length, error_in(ack))
-    if message == NULL:
+    if number not in responses.in_nats:
         return 0
-    part = <Part> message.part
+    part, index = responses.in_nats[number]
+    message = part.message(index)
     part.lane.table.shares.record_answer(part.share, part.cost // part.header.count)
     # `PublishToSubject` returns a negative ack as it is.
     if ack.error == ACK_OK or not route.name:
-        outcome = MessageOutcome(ack.offset, ack.reception, 0, ack.duplicate)
-        return responses.acknowledge(number, ack.data, ack.length, outcome)
+        return responses.acknowledge(part, message, ack.data, ack.length, &outcome)
     if message.batch != NULL and ack.reason.data[:ack.reason.length] == b"EARLIER_MESSAGES_MISSING":
-        give_up_before(responses, number)
-    return responses.fail(number, error_in(ack))
+        give_up_before(responses, message)
+    return responses.fail(part, message, error_in(ack))
 
 
 cdef bint is_from_destination(PublishCall call, StreamRoute route, const DecodedAck* ack) except -1:
@@ -218,17 +212,16 @@ cdef bint is_from_destination(PublishCall call, StreamRoute route, const Decoded
     return other is not None and route.group != "" and other.group == route.group
 
 
-cdef int give_up_before(CallResponses responses, uint64_t number) except -1:
-    """Stop waiting for the earlier messages of a batch, because the leader has missed the one before `number`."""
-    cdef SentMessage refused = responses.unacked.find(number)[0]
-    cdef SentMessage* earlier = responses.unacked.find(number - 1)
-    cdef uint64_t earlier_number
-    if earlier == NULL or earlier.batch != refused.batch or earlier.index + 1 != refused.index:
+cdef int give_up_before(CallResponses responses, const SentMessage* refused) except -1:
+    """Stop waiting for the earlier messages of a batch, because the leader has missed the one before `refused`."""
+    cdef uint64_t number
+    cdef Part part
+    if not refused.index or refused.number - 1 not in responses.in_nats:
         return 0
-    for earlier_number in range(number - min(number, refused.index), number):
-        earlier = responses.unacked.find(earlier_number)
-        if earlier != NULL and earlier.batch == refused.batch:
-            responses.fail(earlier_number, ACK_MISSING)
+    for number in range(refused.number - min(refused.number, refused.index), refused.number):
+        part, index = responses.in_nats.get(number, (None, 0))
+        if part is not None and part.message(index).batch == refused.batch:
+            responses.fail(part, part.message(index), ACK_MISSING)
     return 0
 
 
@@ -242,7 +235,3 @@ cdef uint64_t cut_number(const uint8_t* p, size_t* length, uint8_t separator) no
         return NO_NUMBER
     length[0] = start - 1
     return number
-
-
-cdef StreamRoute route_of_unacked(CallResponses responses, uint64_t number):
-    return (<Part> responses.unacked.find(number).part).lane.route

@@ -1,16 +1,14 @@
 cdef enum:
     MAX_BATCH_MESSAGES = 10000  # as in api.proto
 
-# Decode what the messages of a `PublishBatchRequest` have in common, and check all of them. Returns their number, or -1
-# if the request is invalid.
-cdef Py_ssize_t decode_batch(const uint8_t* p, const uint8_t* end, DecodedRequest* common) noexcept nogil
-# Decode the first message at or after `p` as the request that would publish it alone. Returns its end, or NULL if there
-# is none. `decode_batch` must have accepted the batch.
-cdef const uint8_t* next_message(
-    const DecodedRequest* common, const uint8_t* p, uint32_t index, DecodedRequest* request,
-) noexcept nogil
-# Decode one message of a call of this kind. Returns -1 if it is invalid.
-cdef int decode_alone(PublishCallKind kind, const uint8_t* p, size_t length, DecodedRequest* request) noexcept nogil
+# Decode the `PublishBatchRequest` of `begin_request`: what its messages have in common, and into `messages` a
+# `DecodedMessage` for each of the first MAX_BATCH_MESSAGES. Returns their number, or -1 if the request is invalid.
+cdef Py_ssize_t decode_batch(DecodedRequest* common, ByteBuffer* messages) except -2
+cdef bint decode_batch_message(DecodedMessage* message, ByteBuffer* headers) except -1
+# Make the request that would publish a message of a batch alone.
+cdef void take_message(
+    const DecodedRequest* common, const ByteBuffer* messages, uint32_t index, DecodedRequest* request,
+) noexcept
 
 cdef struct MessageResult:
     int64_t offset
@@ -36,7 +34,9 @@ cdef class PendingBatch:
 
     # Return whether the next call of `acknowledge` needs the serialized Ack.
     cdef inline bint needs_ack(self) noexcept
-    cdef int acknowledge(self, uint32_t index, const uint8_t* ack, size_t length, MessageOutcome* outcome) except -1
+    cdef inline int acknowledge(
+        self, uint32_t index, const uint8_t* ack, size_t length, const OutcomeRange* outcome,
+    ) except -1
     cdef int refuse(self, uint32_t index, bytes error) except -1
     # Append the `PublishBatchResponse` with its gRPC prefix.
     cdef int put_response(self, ByteBuffer* b) except -1

@@ -1,93 +1,70 @@
 # The requests and responses of `PublishBatches`.
 #
-# A batch exists only at the two ends of a publish call. It is taken apart into the requests that would publish its
-# messages singly, and their answers are collected into one response.
+# A batch exists only at the two ends of a publish call. Its messages go to the parts of their partitions, and their
+# answers are collected into one response.
 #
 # Invariant: a request is checked completely before its first message is published.
 #
 # Uses: bytes, grpc, envelope, reasons, request, parts
 
 cdef enum:
+    PREFETCH_BYTES = 1024
     PADDED_LENGTH = 4  # the bytes of a length that is written after the content; see `end_field`
     MAX_RESULT_BYTES = 32  # what one message can add to the lists of a response
     MAX_ERROR_BYTES = 1048576  # further errors of a batch lose their texts, so that its response stays below 4 MiB
     RESPONSE_OVERHEAD = 64  # space for the tags and lengths of a response, or of one of its refusals
 
 
-cdef Py_ssize_t decode_batch(const uint8_t* p, const uint8_t* end, DecodedRequest* common) noexcept nogil:
+cdef Py_ssize_t decode_batch(DecodedRequest* common, ByteBuffer* messages) except -2:
+    cdef const uint8_t* p = common.message.start
+    cdef const uint8_t* end = common.message.end
     cdef ProtoField field
-    cdef DecodedRequest message
+    cdef DecodedMessage* message
     cdef Py_ssize_t count = 0
-    memset(common, 0, sizeof(DecodedRequest))
-    common.start = common.key = common.value = common.stream = common.correlation = common.inbox = p
-    common.end = end
-    common.expected_offset = -1
     common.is_batched = True
-    message.headers_size = 0
+    messages.length = 0
     while p < end:
-        p = get_field(p, end, &field)
-        if p == NULL:
+        if (p := get_field(p, end, &field)) == NULL:
             return -1
         if field.number == PUBLISH_BATCH_REQUEST_MESSAGES_FIELD and field.wire == 2:
-            count += 1
-            if decode_batch_message(&field, &message) < 0:
+            if bytes_reserve(messages, sizeof(DecodedMessage)) < 0:
+                raise MemoryError
+            message = <DecodedMessage*> (messages.data + messages.length)
+            prefetch(p + PREFETCH_BYTES)  # only the ends of a message are read, which the processor cannot foresee
+            begin_message(field.data, p, common.headers, message)
+            if not decode_batch_message(message, common.headers):
                 return -1
+            count += 1
+            if count <= MAX_BATCH_MESSAGES:
+                messages.length += sizeof(DecodedMessage)
         elif field.number >= PUBLISH_BATCH_REQUEST_PRODUCER_FIELD or field.number in (
             PUBLISH_BATCH_REQUEST_STREAM_FIELD, PUBLISH_BATCH_REQUEST_PARTITION_FIELD,
             PUBLISH_BATCH_REQUEST_CORRELATION_ID_FIELD, PUBLISH_BATCH_REQUEST_ACK_POLICY_FIELD,
         ):
-            if get_request_field(&field, common) < 0:
+            if not get_request_field(&field, common):
                 return -1
     return count
 
 
-cdef inline int decode_batch_message(const ProtoField* message, DecodedRequest* request) noexcept nogil:
-    cdef const uint8_t* p = message.data
+cdef inline bint decode_batch_message(DecodedMessage* message, ByteBuffer* headers) except -1:
+    cdef const uint8_t* p = message.start
+    cdef const uint8_t* end = message.end
     cdef ProtoField field
     field.value = 0
-    request.start = p
-    request.end = p + message.length
-    while p < request.end:
-        p = get_field(p, request.end, &field)
-        if p == NULL:
-            return -1
-        if field.number in (
-            BATCH_MESSAGE_KEY_FIELD, BATCH_MESSAGE_VALUE_FIELD, BATCH_MESSAGE_HEADERS_FIELD,
-            BATCH_MESSAGE_CORRELATION_ID_FIELD, BATCH_MESSAGE_EXPECTED_OFFSET_FIELD,
-        ) and get_request_field(&field, request) < 0:
-            return -1
-    return 0
+    while p < end:
+        if (p := get_field(p, end, &field)) == NULL or not get_message_field(&field, message, headers):
+            return False
+    return True
 
 
-cdef inline int decode_alone(
-    PublishCallKind kind, const uint8_t* p, size_t length, DecodedRequest* request,
-) noexcept nogil:
-    cdef ProtoField message
-    if kind != BATCH_CALL:
-        return decode_request(p, p + length, kind == APPEND_CALL, request)
-    decode_batch(p, p, request)
-    message.data = p
-    message.length = length
-    return decode_batch_message(&message, request)
-
-
-cdef inline const uint8_t* next_message(
-    const DecodedRequest* common, const uint8_t* p, uint32_t index, DecodedRequest* request,
-) noexcept nogil:
-    cdef ProtoField field
-    while p < common.end:
-        p = get_field(p, common.end, &field)
-        if p == NULL:
-            break
-        if field.number == PUBLISH_BATCH_REQUEST_MESSAGES_FIELD and field.wire == 2:
-            request[0] = common[0]
-            request.correlation_length = 0
-            request.size = field.length + field_size(common.stream_length)
-            request.numbered.number += index
-            request.numbered.unacked = min(common.numbered.unacked, MAX_UNACKED) + index
-            decode_batch_message(&field, request)
-            return p
-    return NULL
+cdef inline void take_message(
+    const DecodedRequest* common, const ByteBuffer* messages, uint32_t index, DecodedRequest* request,
+) noexcept:
+    request[0] = common[0]
+    request.message = (<const DecodedMessage*> messages.data)[index]
+    request.size = request.message.end - request.message.start + field_size(common.stream_length)
+    request.numbered.number += index
+    request.numbered.unacked = min(common.numbered.unacked, MAX_UNACKED) + index
 
 
 cdef inline size_t begin_field(ByteBuffer* b, uint8_t number) noexcept:
@@ -129,13 +106,13 @@ cdef class PendingBatch:
     cdef inline bint needs_ack(self) noexcept:
         return self.unanswered == 1 or not self.last_ack.length
 
-    cdef int acknowledge(self, uint32_t index, const uint8_t* ack, size_t length, MessageOutcome* outcome) except -1:
+    cdef inline int acknowledge(
+        self, uint32_t index, const uint8_t* ack, size_t length, const OutcomeRange* outcome,
+    ) except -1:
         cdef MessageResult* result = &self.results[index]
         if length:
             self.last_ack.length = 0
-            if bytes_reserve(&self.last_ack, length) < 0:
-                raise MemoryError
-            put(&self.last_ack, ack, length)
+            add_bytes(&self.last_ack, ack, length)
         result.offset = outcome.offset
         result.timestamp = outcome.timestamp
         result.duplicate = outcome.is_duplicate

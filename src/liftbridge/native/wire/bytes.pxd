@@ -4,6 +4,9 @@ cdef extern from "native/shared/varint.h" nogil:
     const uint8_t* varint_read(const uint8_t* p, const uint8_t* end, uint64_t* value)
     const uint8_t* varint_read_short(const uint8_t* p, const uint8_t* end, uint64_t* value)
 
+cdef extern from * nogil:
+    void prefetch "__builtin_prefetch" (const void* address)
+
 cdef enum:
     # An empty buffer above this capacity is freed, because thousands of partitions and calls may be idle.
     IDLE_BUFFER_BYTES = 4096
@@ -18,6 +21,8 @@ cdef void bytes_free(ByteBuffer* b) noexcept nogil
 # Allocate space for `more` bytes. Returns 0, or -1 if out of memory.
 cdef int bytes_reserve(ByteBuffer* b, size_t more) noexcept nogil
 cdef void put(ByteBuffer* b, const void* data, size_t length) noexcept nogil
+# Allocate space for the data, and append it. Raises MemoryError.
+cdef int add_bytes(ByteBuffer* b, const void* data, size_t length) except -1 nogil
 cdef void put_byte(ByteBuffer* b, uint8_t value) noexcept nogil
 # Return the content as bytes, and empty the buffer.
 cdef object bytes_take(ByteBuffer* b)

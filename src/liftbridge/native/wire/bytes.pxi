@@ -16,13 +16,13 @@ cdef inline void bytes_free(ByteBuffer* b) noexcept nogil:
     bytes_init(b)
 
 
-cdef int bytes_reserve(ByteBuffer* b, size_t more) noexcept nogil:
-    cdef size_t needed = b.length + more
-    cdef size_t capacity
+cdef inline int bytes_reserve(ByteBuffer* b, size_t more) noexcept nogil:
+    return 0 if b.length + more <= b.capacity else bytes_grow(b, b.length + more)
+
+
+cdef int bytes_grow(ByteBuffer* b, size_t needed) noexcept nogil:
+    cdef size_t capacity = b.capacity * 2 if b.capacity else 128
     cdef uint8_t* grown
-    if needed <= b.capacity:
-        return 0
-    capacity = b.capacity * 2 if b.capacity else 1024
     if capacity < needed:
         capacity = needed
     grown = <uint8_t*> realloc(b.data, capacity)
@@ -37,6 +37,13 @@ cdef inline void put(ByteBuffer* b, const void* data, size_t length) noexcept no
     if length:
         memcpy(b.data + b.length, data, length)
         b.length += length
+
+
+cdef inline int add_bytes(ByteBuffer* b, const void* data, size_t length) except -1 nogil:
+    if bytes_reserve(b, length) < 0:
+        return out_of_memory()
+    put(b, data, length)
+    return 0
 
 
 cdef inline void put_byte(ByteBuffer* b, uint8_t value) noexcept nogil:
@@ -147,15 +154,17 @@ cdef inline const uint8_t* get_field(const uint8_t* p, const uint8_t* end, Proto
     return p
 
 
-cdef int is_utf8(const uint8_t* p, size_t length) noexcept nogil:
+cdef inline int is_utf8(const uint8_t* p, size_t length) noexcept nogil:
     cdef const uint8_t* end = p + length
+    cdef const uint8_t* word_end
     cdef uint64_t word
     cdef uint8_t c, second
     while p < end:
-        if end - p >= 8:
-            memcpy(&word, p, 8)
+        if length >= 8:
+            word_end = p + 8 if end - p >= 8 else end  # the last word overlaps the one before it
+            memcpy(&word, word_end - 8, 8)
             if word & <uint64_t> 0x8080808080808080 == 0:
-                p += 8
+                p = word_end
                 continue
         c = p[0]
         if c < 0x80:

@@ -1,3 +1,4 @@
+cdef const char* REFUSED_HEADERS
 cdef const char* UNCHECKED_OFFSET  # why a stream without `check_offsets` refuses an expected offset
 
 cdef bint is_in_doubt(const Refusal* refusal) noexcept nogil

@@ -7,6 +7,7 @@ cdef enum:
     MAX_REASON = 1024  # the maximum length of the cause in a negative ack
     EVENT_OVERHEAD = 100  # an upper bound for what an event's record has besides its key, subjects, value and headers
 
+REFUSED_HEADERS = b"the message has too many headers, or one with too long a name"
 UNCHECKED_OFFSET = (
     b"the message has an expected offset, but the stream does not check offsets; "
     b"`liftbridge stream edit NAME --optimistic-concurrency-control` changes that"
@@ -79,9 +80,9 @@ cdef class MessageChecker:
                 b"PUBLISH_AGAIN",
                 b"the partition is changing its leader, and too many messages are waiting; publish again", ACK_UNKNOWN,
             )
-        if envelope.headers_refused:
-            return bad_request(b"the message has too many headers, or one with too long a name")
-        if envelope.ttl == TTL_BAD:
+        if envelope.headers.are_refused:
+            return bad_request(REFUSED_HEADERS)
+        if envelope.headers.ttl == TTL_BAD:
             return bad_request(
                 b"the header Nats-TTL is not a duration; write seconds, a duration such as 1h30m, or never"
             )

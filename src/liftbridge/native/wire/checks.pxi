@@ -11,11 +11,11 @@ cdef bytes invalid_request(bytes text):
 
 
 cdef inline bytes check_correlation(const DecodedRequest* request):
-    if request.correlation_length <= MAX_CORRELATION_BYTES:
+    if request.message.correlation_length <= MAX_CORRELATION_BYTES:
         return None
     return invalid_request(
         b"the correlationId has %d bytes, and the limit is %d; put data into the value or a header"
-        % (request.correlation_length, MAX_CORRELATION_BYTES),
+        % (request.message.correlation_length, MAX_CORRELATION_BYTES),
     )
 
 
@@ -25,7 +25,7 @@ cdef bytes check_batch(const DecodedRequest* common, size_t count):
     return invalid_request(b"a batch has 1 to %d messages, not %d; nothing was stored" % (MAX_BATCH_MESSAGES, count))
 
 
-cdef bytes check_stream_number(const DecodedRequest* request, StreamRoute route):
+cdef inline bytes check_stream_number(const DecodedRequest* request, StreamRoute route):
     if route.group or request.inbox_length or request.policy == POLICY_NONE:
         return invalid_request(
             b"a message with a producer number has to name its partition if it has an ackInbox or the ack policy NONE, "
@@ -38,10 +38,10 @@ cdef bytes check_stream_number(const DecodedRequest* request, StreamRoute route)
 
 cdef inline bint has_expected_offset(const DecodedRequest* request) noexcept:
     """Only a message of a batch can tell the offset 0 from a field that its client has not set."""
-    return request.expected_offset != -1 and (request.expected_offset != 0 or request.is_batched)
+    return request.message.expected_offset != -1 and (request.message.expected_offset != 0 or request.is_batched)
 
 
-cdef bytes check_request(DecodedRequest* request, bint is_append, StreamRoute route, RouteTable table):
+cdef inline bytes check_request(DecodedRequest* request, bint is_append, StreamRoute route, RouteTable table):
     cdef bytes text = None
     if is_append and not route.keyed:
         text = b"the stream is not keyed; `liftbridge stream edit NAME --keyed` changes that"
@@ -58,7 +58,9 @@ cdef bytes check_request(DecodedRequest* request, bint is_append, StreamRoute ro
         return readonly_error()
     if not route.check_offsets and has_expected_offset(request):
         return invalid_request(UNCHECKED_OFFSET)
-    if request.has_jetstream_condition:
+    if request.message.headers.are_refused and route.name:  # `PublishToSubject` gets a negative ack instead
+        return invalid_request(REFUSED_HEADERS)
+    if request.message.headers.has_condition:
         return invalid_request(
             b"headers that begin with Nats-Expected- are conditions that only JetStream publishers can set; remove "
             b"them, and use an expected offset, or an append to a keyed stream"
@@ -67,8 +69,8 @@ cdef bytes check_request(DecodedRequest* request, bint is_append, StreamRoute ro
         return invalid_request(b"stream with concurrency control must have AckPolicy set")
     if not POLICY_LEADER <= request.policy <= POLICY_NONE:
         return invalid_request(b"unknown ack policy %d; it is LEADER, ALL or NONE" % request.policy)
-    if request.headers_size:
-        text = check_delay(request.start, request.end, PUBLISH_REQUEST_HEADERS_FIELD, route, table)
+    if request.message.headers.are_special and not is_append:
+        text = check_delay(request.message.start, request.message.end, PUBLISH_REQUEST_HEADERS_FIELD, route, table)
     return check_correlation(request) if text is None else invalid_request(text)
 
 
@@ -76,10 +78,12 @@ cdef bytes place_key(DecodedRequest* request, bint is_append, StreamRoute route)
     """Direct a message for a keyed stream to the partition of its key. Return an error message or None."""
     cdef int64_t named = request.partition
     cdef bint by_key = request.by_key
-    if request.key_length > MAX_KEY_BYTES:
-        return b"the key has %d bytes, and a keyed stream takes at most %d" % (request.key_length, MAX_KEY_BYTES)
-    if not request.key_length:
-        if is_append or route.shares_subject:
+    if request.message.key_length > MAX_KEY_BYTES:
+        return b"the key has %d bytes, and a keyed stream takes at most %d" % (
+            request.message.key_length, MAX_KEY_BYTES,
+        )
+    if not request.message.key_length:
+        if is_append or route.key_subjects is not None:
             return b"a message that is appended, or published to a stream with keyFromSubject, needs a key"
         return None
     choose_partition(request, route.partitions)
@@ -99,7 +103,7 @@ cdef bytes place_key(DecodedRequest* request, bint is_append, StreamRoute route)
 cdef bytes check_append(const DecodedRequest* request, StreamRoute route, RouteTable table):
     """Return what is wrong with an append, or None."""
     cdef ProtoField event
-    cdef const uint8_t* p = request.start
+    cdef const uint8_t* p = request.message.start
     if not 1 <= request.append.events <= MAX_EVENTS:
         return b"an append has 1 to %d messages, not %d" % (MAX_EVENTS, request.append.events)
     if request.policy == POLICY_NONE:

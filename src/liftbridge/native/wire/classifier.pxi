@@ -4,7 +4,7 @@
 # subject, and copies of messages that are already stored. The answers depend only on the message and on the settings of
 # the streams, never on the log, so a standby comes to the same ones as its leader.
 #
-# Uses: bytes, appends, envelope, nats_headers, jetstream, plain, direct, incoming, counters, standby
+# Uses: bytes, appends, envelope, nats_headers, jetstream, plain, copy_marks, incoming, counters, standby
 
 @cython.final
 cdef class MessageClassifier:
@@ -91,6 +91,8 @@ cdef class MessageClassifier:
         message.is_exclusive = message.is_addressed or not (message.is_for_another or self.shares_envelope_acks)
         if envelope.numbered.producer and envelope.mark == NULL and not self.is_numbered_for_partition(message):
             number_by_subject(envelope, message.subject, message.subject_length)
+        elif header_size and not (envelope.numbered.producer or message.is_addressed):
+            number_plain_copy(delivery.data, header_size, &envelope.numbered)
         return self.route(message)
 
     cdef inline bint is_numbered_for_partition(self, const IncomingMessage* message) noexcept nogil:
@@ -127,11 +129,7 @@ cdef class MessageClassifier:
         return not (message.is_misplaced and self.key_tokens)
 
     cdef inline void use_key_subject(self, IncomingMessage* message, uint8_t* buffer) noexcept nogil:
-        """Give a message the subject under which it is stored. `buffer` has MAX_KEY_SUBJECT bytes.
-
-        In a stream with keys from the subject, a message that is published by the stream's name travels on its first
-        subject, wildcards included. It is stored with the subject of its key, so that filters find it.
-        """
+        """Give an envelope on the stream's first subject that of its key. `buffer` has MAX_KEY_SUBJECT bytes."""
         cdef size_t length = message.subject_length, size
         if not self.key_tokens or not (message.envelope.stream_length or message.envelope.mark != NULL):
             return
@@ -153,7 +151,7 @@ cdef class MessageClassifier:
             status = add_conditional_headers(delivery.data, delivery.header_size, headers, &message.conditions)
             message.has_conditions = True
             self.resolve_expected_stream(message)
-        elif message.envelope.headers <= MAX_NATS_HEADERS:
+        elif message.envelope.headers.count <= MAX_NATS_HEADERS:
             status = add_nats_headers(delivery.data, delivery.header_size, headers)
         return out_of_memory() if status == -2 else status
 

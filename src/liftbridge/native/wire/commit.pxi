@@ -1,30 +1,31 @@
-# Appends the batches of a leader, commits them, and sends their acks.
+# Appends the batches of a leader, commits them, and sends their acks. `BatchCommitter.step` has that sequence.
 #
 # With many partitions, nearly every message is a batch of its own, so this is in C. Everything that is rare, such as
 # errors and changes of the leadership, is in `LeaderRole` (broker/partitions/replica/leader_role.py).
 #
 # Invariants:
 # - After `ended` is set, nothing is appended.
-# - Only `commit` sends positive acks and moves the high watermark of a leader. It sends an ack only when its ack policy
+# - Only `step` sends positive acks and moves the high watermark of a leader. It sends an ack only when its ack policy
 #   and the sync policy are satisfied.
 # - Each commit serves or wakes the subscribers that wait for it (`commit_waiters.py`), before it sends the acks.
 #
 # Uses: bytes, gathering, pending_records, partition, progress
 
 ctypedef object HighestAckableOffsets  # liftbridge.native._replication.HighestAckableOffsets
-ctypedef object IngestConnection  # liftbridge.broker.partitions.nats.ingest.IngestConnection
+ctypedef object IngestConnection  # liftbridge.broker.partitions.intake.ingest.IngestConnection
 ctypedef object LeaderRole  # liftbridge.broker.partitions.replica.leader_role.LeaderRole
 ctypedef object LeaderStateMachine  # liftbridge.core.replication.leader.LeaderStateMachine
-ctypedef object NatsConnection  # liftbridge.net.nats.connection.NatsConnection
-ctypedef object NatsIntake  # liftbridge.broker.partitions.replica.nats_intake.NatsIntake
-ctypedef object NatsSubscriptions  # liftbridge.broker.partitions.nats.nats_subscriptions.NatsSubscriptions
+ctypedef object NatsIntake  # liftbridge.broker.partitions.intake.nats_intake.NatsIntake
 ctypedef object PartitionFollowerTracker  # liftbridge.broker.replication.followers.PartitionFollowerTracker
-ctypedef object StreamAckSender  # liftbridge.broker.partitions.nats.acks.StreamAckSender
 
 cdef enum:
     # The maximum size of a partition's pending acks. Beyond it, the leader role pauses reading or sends negative acks.
     # Partitions with too few in-sync replicas share this limit, because their acks may wait indefinitely.
     MAX_PENDING_ACK_BYTES = 33554432
+
+cdef struct CommitLimits:
+    int64_t high_watermark
+    int64_t leader_end, all_end  # the messages below these offsets may be acked, by ack policy
 
 
 @cython.final
@@ -48,8 +49,6 @@ cdef class BatchCommitter:
     cdef bint has_timer  # whether that is the timer
     cdef DiskSpaceMonitorBase space  # None if the free space does not matter
     cdef IngestConnection ingest
-    cdef NatsConnection nats
-    cdef StreamAckSender acks
     cdef object clock
     # The metadata objects that were last read, and the values derived from them.
     cdef PartitionRecord metadata
@@ -64,7 +63,7 @@ cdef class BatchCommitter:
 
     def __init__(
         self, LeaderRole role, ReplicaLogBase replica not None, NatsIntake intake, *, LogWriterBase log not None,
-        DiskSpaceMonitorBase space, IngestConnection ingest, StreamAckSender acks, clock,
+        DiskSpaceMonitorBase space, IngestConnection ingest, clock,
     ):
         self.role = role
         self.intake = intake
@@ -72,8 +71,6 @@ cdef class BatchCommitter:
         self.log = log
         self.space = space
         self.ingest = ingest
-        self.nats = ingest.connection
-        self.acks = acks
         self.clock = clock
         self.ack_latency = ingest.ack_latency
         self.gatherer = BatchGatherer()
@@ -99,13 +96,8 @@ cdef class BatchCommitter:
         self.count_blocked_acks()
 
     def admits(self) -> bool:
-        """Return whether publish calls may add messages to the sink directly. They must not pass held messages."""
-        cdef NatsSubscriptions subscriptions
-        if self.ended or self.sink.is_queueing or not self.intake.is_storing:
-            return False
-        subscriptions = self.intake.subscriptions
-        is_subscribed = subscriptions is not None and subscriptions.active
-        return is_subscribed and self.nats.connected and not self.ingest.paused_by
+        """Return whether publish calls may add messages to the sink directly."""
+        return not self.ended and self.intake.admits_calls
 
     def on_messages(self) -> None:
         """Append the messages in the sink, unless the batch waits for more. This is called after each read."""
@@ -156,49 +148,137 @@ cdef class BatchCommitter:
 
     cpdef int append(self) except -1:
         """Append the batch in the sink. It is committed according to the sync policy."""
-        cdef ReplicaLogBase replica = self.replica
-        cdef PartitionSink sink = self.sink
-        cdef int64_t count = sink.records.builder.count, size = sink.records.builder.length, end
         if self.ended:
             return 0
         self.batch_waits = False
         if self.has_timer:
             self.has_timer = False
             self.role.cancel_delay()
-        if not count:
-            if sink.acks.count():  # for duplicates of stored messages, or conflicts with them
-                self.commit_stored()
-            return 0
+        if self.sink.records.builder.count:
+            return self.step(True)
+        return self.commit_stored() if self.sink.acks.count() else 0  # for duplicates, and for conflicts
+
+    cpdef int commit(self) except -1:
+        """Commit the messages that have become durable enough, such as after the report of a follower."""
+        return self.step(False)
+
+    cpdef int commit_stored(self) except -1:
+        """Like `commit`, and request a sync if any messages are unsynced."""
+        self.step(False)
+        if self.log.synced_offset < self.log.next_offset():
+            self.replica.request_sync_of(self.log)
+        return 0
+
+    def synced(self, offset) -> None:
+        """Commit the messages that were waiting for a sync, and resume reading from NATS."""
+        if self.replica.acks_need_sync:
+            self.step(False)
+        if self.ingest.paused_by:
+            self.ingest.resume_reads(self.role)
+
+    cdef int step(self, bint appends) except -1:
+        """Take the partition's messages as far as they can go now.
+
+        Each event of a leader ends here: a new batch (with `appends`), the end of a sync, and the report of a follower.
+        """
+        cdef int64_t count = self.sink.records.builder.count if appends else 0, size = self.sink.records.builder.length
+        cdef CommitLimits limits
+        if appends:
+            # 1. Append the batch to the log.
+            if not self.write_batch():
+                return 0
+            # 2. Send it to the followers, and sync it meanwhile. Both report back with another step.
+            self.count_appended(count, size)
+            self.replica.request_sync_of(self.log)
+        if not (appends and self.replica.acks_need_sync):
+            # 3. Commit what all in-sync replicas have.
+            limits = self.find_limits()
+            self.replica.commit_times.record(limits.high_watermark + 1, wall_clock())
+            # 4. Deliver it to the readers that wait at the end of the partition.
+            self.replica.advance(limits.high_watermark)
+            # 5. Ack it.
+            self.send_acks(limits)
+        # 6. Decide how long the next batch gathers messages.
+        if appends:
+            self.gatherer.appended(count, self.sink.acks.count(), time.monotonic())
+            return self.bound_waiting_acks()
+        if self.batch_waits and not self.has_timer and not self.may_wait_for_commit():
+            self.complete_batch()
+        return 0
+
+    cdef bint write_batch(self) except -1:
+        """Write the batch in the sink to the log and return True, or refuse its messages and return False."""
+        cdef PartitionSink sink = self.sink
+        cdef int64_t end = sink.records.builder.count
         if self.space is not None and self.space.problem is not None:
             self.role.refuse_batch(str(self.space.problem))
-            return 0
+            return False
         self.read_metadata()
-        replica._received.record(sink.records.builder.max_timestamp)
+        self.replica._received.record(sink.records.builder.max_timestamp)
         try:
-            end = self.log.append(sink.records.builder, self.epoch) + count
+            end += self.log.append(sink.records.builder, self.epoch)
         except Exception as error:
             self.role.refuse_failed_batch(error)
-            return 0
+            return False
         if self.refused_batches:
             self.role.report_writes_restored()
         sink.appended(end)
-        self.count_appended(count, size)
         if sink.acks.count():
             self.ingest.acks_awaited = True
             self.ingest.batch_count += 1
             self.gatherer.record_batch_number(self.ingest.batch_count)
             if not self.timed_end:
                 self.timed_end = end
-                self.timed_since = replica.active_at
+                self.timed_since = self.replica.active_at
                 self.timed_commit = sink.acks.commit.data.length > 0 or len(sink.acks.parts.awaiting_commit) > 0
                 self.gatherer.set_round_trip(0 if self.followers is None else self.followers.round_trip())
-        if not replica.acks_need_sync:
-            self.commit(end)
-        self.gatherer.appended(count, sink.acks.count(), time.monotonic())
-        replica.request_sync_of(self.log)
+        return True
+
+    cpdef int count_appended(self, int64_t count, int64_t size) except -1:
+        """Count appended messages and bytes in the replica's statistics, and notify the followers."""
+        if count:
+            self.replica.stored.add(count, size, self.replica.active_at)
+        if self.followers is not None:
+            self.followers.appended(size)
+        if self.space is not None:
+            self.space.stored(size)
+        return 0
+
+    cdef CommitLimits find_limits(self) except *:
+        """Return how far the sync policy and the ISR let the high watermark and the acks advance."""
+        cdef int64_t stored, high_watermark
+        cdef HighestAckableOffsets ackable
+        cdef LeaderStateMachine machine
+        if self.followers is not None:
+            ackable = self.followers.commit()
+            machine = self.followers.machine
+            return CommitLimits(machine.high_watermark, <int64_t> ackable.leader + 1, <int64_t> ackable.all + 1)
+        self.read_metadata()
+        stored = self.log.synced_offset if self.replica.acks_need_sync else self.log.next_offset()
+        high_watermark = stored - 1 if self.enough_in_sync else self.replica.high_watermark
+        return CommitLimits(high_watermark, stored, high_watermark + 1)
+
+    cdef int send_acks(self, CommitLimits limits) except -1:
+        cdef bytes released
+        cdef size_t publishers = self.sink.acks.count()
+        cdef bint timed
+        if publishers:
+            released = self.sink.acks.release(limits.leader_end, limits.all_end, self.clock())
+            if released:
+                self.replica.send_acks(released)
+            self.send_refusals()
+        self.count_blocked_acks()
+        timed = 0 < self.timed_end <= (limits.all_end if self.timed_commit else limits.leader_end)
+        if timed:
+            self.timed_end = 0
+        if self.sink.acks.count() < publishers:
+            self.pace_next_batch(publishers, timed)
+        return 0
+
+    cdef int bound_waiting_acks(self) except -1:
         if (
             self.count_blocked_acks() > MAX_PENDING_ACK_BYTES
-            or sink.acks.leader.data.length + sink.acks.commit.data.length > MAX_PENDING_ACK_BYTES
+            or self.sink.acks.leader.data.length + self.sink.acks.commit.data.length > MAX_PENDING_ACK_BYTES
         ):
             self.role.bound_waiting_acks(self.enough_in_sync)
             self.count_blocked_acks()
@@ -213,72 +293,6 @@ cdef class BatchCommitter:
             self.ingest.blocked_ack_bytes += size - self.blocked_ack_bytes
             self.blocked_ack_bytes = size
         return self.ingest.blocked_ack_bytes if size else 0
-
-    cpdef int count_appended(self, int64_t count, int64_t size) except -1:
-        """Count appended messages and bytes in the replica's statistics, and notify the followers."""
-        if count:
-            self.replica.stored.add(count, size, self.replica.active_at)
-        if self.followers is not None:
-            self.followers.appended(size)
-        if self.space is not None:
-            self.space.stored(size)
-        return 0
-
-    cpdef int commit_stored(self) except -1:
-        """Commit the messages that are as durable as the sync policy requires, and request a sync if
-        any are unsynced."""
-        self.commit(self.log.synced_offset if self.replica.acks_need_sync else self.log.next_offset())
-        if self.log.synced_offset < self.log.next_offset():
-            self.replica.request_sync_of(self.log)
-        return 0
-
-    def synced(self, int64_t offset) -> None:
-        """Commit the messages that were waiting for a sync up to `offset`, and resume reading from NATS."""
-        if self.replica.acks_need_sync:
-            self.commit(offset)
-        if self.ingest.paused_by:
-            self.ingest.resume_reads(self.role)
-
-    def commit_replicated(self) -> None:
-        """Commit the messages that the followers have now replicated."""
-        self.commit(self.log.next_offset())
-
-    cpdef int commit(self, int64_t offset) except -1:
-        """Advance the high watermark as far as the ISR allows, and release acks. This replica has stored everything
-        below `offset` as durably as the sync policy requires."""
-        cdef int64_t high_watermark = self.replica.high_watermark
-        cdef HighestAckableOffsets limits
-        cdef LeaderStateMachine machine
-        if self.followers is not None:
-            limits = self.followers.commit()
-            machine = self.followers.machine
-            return self.release(limits.leader + 1, limits.all + 1, machine.high_watermark)
-        self.read_metadata()
-        if self.enough_in_sync:
-            high_watermark = offset - 1
-        return self.release(offset, high_watermark + 1, high_watermark)
-
-    cdef int release(self, int64_t leader, int64_t committed, int64_t high_watermark) except -1:
-        """Advance the high watermark, and send the LEADER acks below `leader` and the ALL acks below `committed`."""
-        cdef bytes released
-        cdef size_t publishers = self.sink.acks.count()
-        cdef bint timed
-        self.replica.commit_times.record(high_watermark + 1, wall_clock())
-        self.replica.advance(high_watermark)
-        if self.sink.acks.count():
-            released = self.sink.acks.release(leader, committed, self.clock())
-            if released:
-                self.acks.enqueue(released)
-            self.send_refusals()
-        self.count_blocked_acks()
-        timed = 0 < self.timed_end <= (committed if self.timed_commit else leader)
-        if timed:
-            self.timed_end = 0
-        if self.sink.acks.count() < publishers:
-            self.pace_next_batch(publishers, timed)
-        if self.batch_waits and not self.has_timer and not self.may_wait_for_commit():
-            self.complete_batch()
-        return 0
 
     cdef int pace_next_batch(self, size_t publishers, bint is_timed) except -1:
         cdef double delay, now = time.monotonic()

@@ -23,15 +23,15 @@ cdef class ReceiveCounters:
         if self.total is not None:
             self.total.has_delays = True
 
-    cdef void received(self, size_t length, MessageSource source, uint32_t messages) noexcept nogil:
-        """Count a publish, which has several `messages` if it is an append."""
-        self.messages_received += 1
+    cdef void received(self, uint32_t publishes, size_t length, MessageSource source, uint32_t messages) noexcept nogil:
+        """Count publishes. An append is one publish with several `messages`."""
+        self.messages_received += publishes
         self.bytes_received += length
         if source == SOURCE_NATS:
             self.bytes_from_nats += length
         self.unmetered[<int> source] += messages
         if self.total is not None:
-            self.total.received(length, source, messages)
+            self.total.received(publishes, length, source, messages)
 
     cdef void update_rates(self, double now) noexcept:
         """Move the latest counts to the meters. All meters are updated together, so that they cover the same period."""
@@ -49,6 +49,11 @@ cdef class ReceiveCounters:
         self.messages_refused += count
         if self.total is not None:
             self.total.refused(count)
+
+    cdef void direct(self, uint64_t count) noexcept nogil:
+        self.messages_direct += count
+        if self.total is not None:
+            self.total.direct(count)
 
     cdef void duplicate(self) noexcept nogil:
         self.duplicates += 1

@@ -22,6 +22,13 @@ cdef struct ProducerNumber:  # the sequence number of a message among those of i
     uint32_t unacked  # how many earlier messages had no ack when this one was sent
     uint32_t age  # ms since the first attempt to send the message
 
+cdef struct HeaderSummary:
+    uint32_t count
+    int64_t ttl  # ns, or TTL_NONE or TTL_BAD
+    bint are_refused  # a name is too long, or there are too many
+    bint are_special  # whether one may have a meaning for the server, such as an id, a TTL or a delay
+    bint has_condition  # whether a name begins with Nats-Expected-
+
 cdef struct Envelope:
     int64_t expected_offset
     const uint8_t* key
@@ -33,31 +40,28 @@ cdef struct Envelope:
     const uint8_t* correlation
     size_t correlation_length
     int64_t policy
-    uint32_t headers  # the number of headers
-    int headers_refused  # a name is too long, or there are too many
-    int64_t ttl  # ns, or TTL_NONE or TTL_BAD
+    HeaderSummary headers
     bint json  # whether the publisher gets JetStream-style JSON acks
     const uint8_t* stream  # the stream that the message was published to
     size_t stream_length
     bint relayed  # whether a server published it for a gRPC client; only servers set the subject
     ProducerNumber numbered
-    const uint8_t* mark  # the mark of a NATS copy (direct.pxi), or NULL
+    const uint8_t* mark  # the mark of a NATS copy (copy_marks.pxi), or NULL
     Append append  # with events, the value and the headers above are those of the last one
 
-cdef enum HeaderKind:
-    INVALID_HEADER = 0  # protobuf cannot decode it
-    PLAIN_HEADER
-    CONDITION_HEADER  # its name begins with Nats-Expected-
-
 cdef bint is_jetstream_condition(const uint8_t* name, size_t length) noexcept nogil
-# Examine the bytes of an entry of a headers map.
-cdef HeaderKind kind_of_header(const uint8_t* data, size_t length) noexcept nogil
 # Decode the `Message` of a publish envelope. Returns 0, -1 if it is invalid, or -2 if out of memory.
 cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil
-# Decode the value and the headers of an event, in place of those in `envelope`. Returns the same as `decode_message`.
-cdef int decode_event(const ProtoField* event, Envelope* envelope, ByteBuffer* headers) noexcept nogil
-cdef int decode_events(Envelope* envelope, ByteBuffer* headers) noexcept nogil
-cdef int decode_header(const uint8_t* data, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil
+# These three return the same as `decode_message`, and write the headers as they are stored.
+cdef int decode_header(const uint8_t* data, size_t length, HeaderSummary* summary, ByteBuffer* headers) noexcept nogil
+# Decode an event, whose headers replace those before. The data of an empty value is NULL.
+cdef int decode_event(
+    const ProtoField* event, ProtoField* value, HeaderSummary* summary, ByteBuffer* headers,
+) noexcept nogil
+# Check all events of an append, and decode the last. The summary has the flaws of all.
+cdef int decode_events(
+    const Append* append, ProtoField* value, HeaderSummary* summary, ByteBuffer* headers,
+) noexcept nogil
 # Return the protobuf in an envelope of type `kind`, or NULL if the data is not one: too short, wrong magic, version,
 # type, header length or CRC.
 cdef const uint8_t* envelope_payload(const uint8_t* data, size_t length, uint8_t kind) noexcept nogil

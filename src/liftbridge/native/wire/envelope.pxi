@@ -46,71 +46,67 @@ cdef inline bint is_jetstream_condition(const uint8_t* name, size_t length) noex
     return length >= 14 and memcmp(name, b"Nats-Expected-", 14) == 0
 
 
-cdef HeaderKind kind_of_header(const uint8_t* data, size_t length) noexcept nogil:
-    cdef header_entry header
-    if not parse_header_entry(data, length, &header):
-        return INVALID_HEADER
-    return CONDITION_HEADER if is_jetstream_condition(header.name.data, header.name.length) else PLAIN_HEADER
-
-
-cdef int decode_header(const uint8_t* data, size_t length, Envelope* envelope, ByteBuffer* headers) noexcept nogil:
-    """Check an entry of the headers map, and add its canonical form to `headers`. The server sets `subject` and `reply`
-    itself, so these are skipped. Returns -1 if it is invalid, -2 if out of memory."""
+cdef inline int decode_header(
+    const uint8_t* data, size_t length, HeaderSummary* summary, ByteBuffer* headers,
+) noexcept nogil:
     cdef header_entry header
     cdef const stored_field* name = &header.name
     if not parse_header_entry(data, length, &header):
         return -1
-    envelope.headers += 1
-    if name.length > MAX_HEADER_NAME or envelope.headers > MAX_HEADERS:
-        envelope.headers_refused = 1
+    summary.count += 1
+    if is_header(name.data, min(name.length, 5u), b"nats-", 5) or is_header(
+        name.data, min(name.length, 13u), b"liftbridge-de", 13,
+    ):
+        summary.are_special = True
+        summary.has_condition |= is_jetstream_condition(name.data, name.length)
+        if is_ttl_header(name.data, name.length):
+            summary.ttl = parse_ttl(header.value.data, header.value.length)
+    if name.length > MAX_HEADER_NAME or summary.count > MAX_HEADERS:
+        summary.are_refused = True
         return 0
-    if is_ttl_header(name.data, name.length):
-        envelope.ttl = parse_ttl(header.value.data, header.value.length)
     if bytes_equal(name.data, name.length, b"subject", 7) or bytes_equal(name.data, name.length, b"reply", 5):
-        return 0
+        return 0  # the server sets these itself
     if bytes_reserve(headers, 1 + 10 + length) < 0:
         return -2
     headers.length = header_write(headers.data + headers.length, &header) - headers.data
     return 0
 
 
-cdef int decode_event(const ProtoField* event, Envelope* envelope, ByteBuffer* headers) noexcept nogil:
+cdef int decode_event(
+    const ProtoField* event, ProtoField* value, HeaderSummary* summary, ByteBuffer* headers,
+) noexcept nogil:
     cdef const uint8_t* p = event.data
     cdef ProtoField field
     cdef int status
-    envelope.value = NULL
-    envelope.value_length = 0
-    envelope.headers = 0
-    envelope.ttl = TTL_NONE
-    headers.length = 0
+    value.data = NULL
+    value.length = headers.length = summary.count = 0
+    summary.ttl = TTL_NONE
     while p < event.data + event.length:
         p = get_field(p, event.data + event.length, &field)
         if p == NULL:
             return -1
         if field.wire == 2 and field.number == EVENT_VALUE_FIELD:
-            envelope.value = field.data if field.length else NULL
-            envelope.value_length = field.length
+            value.data = field.data if field.length else NULL
+            value.length = field.length
         elif field.wire == 2 and field.number == EVENT_HEADERS_FIELD:
-            status = decode_header(field.data, field.length, envelope, headers)
-            if status < 0:
+            if (status := decode_header(field.data, field.length, summary, headers)) < 0:
                 return status
     return 0
 
 
-cdef int decode_events(Envelope* envelope, ByteBuffer* headers) noexcept nogil:
-    """Check all events of an append, and leave the last one in `envelope`, with TTL_BAD if any of them has that."""
+cdef int decode_events(
+    const Append* append, ProtoField* value, HeaderSummary* summary, ByteBuffer* headers,
+) noexcept nogil:
     cdef ProtoField event
-    cdef const uint8_t* p = next_event(&envelope.append, envelope.append.start, &event)
+    cdef const uint8_t* p = append.start
     cdef bint has_bad_ttl = False
     cdef int status
-    while p != NULL:
-        status = decode_event(&event, envelope, headers)
-        if status < 0:
+    while (p := next_event(append, p, &event)) != NULL:
+        if (status := decode_event(&event, value, summary, headers)) < 0:
             return status
-        has_bad_ttl |= envelope.ttl == TTL_BAD
-        p = next_event(&envelope.append, p, &event)
+        has_bad_ttl |= summary.ttl == TTL_BAD
     if has_bad_ttl:
-        envelope.ttl = TTL_BAD
+        summary.ttl = TTL_BAD
     return 0
 
 
@@ -128,9 +124,7 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
     envelope.correlation = p
     envelope.correlation_length = 0
     envelope.policy = POLICY_LEADER
-    envelope.headers = 0
-    envelope.headers_refused = 0
-    envelope.ttl = TTL_NONE
+    envelope.headers = HeaderSummary(0, TTL_NONE, False, False, False)
     envelope.json = False
     envelope.stream = p
     envelope.stream_length = 0
@@ -154,7 +148,7 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
                 envelope.key = field.data
                 envelope.key_length = <Py_ssize_t> field.length if field.length else -1
             elif field.number == MESSAGE_HEADERS_FIELD:
-                status = decode_header(field.data, field.length, envelope, headers)
+                status = decode_header(field.data, field.length, &envelope.headers, headers)
                 if status < 0:
                     return status
             elif field.number == MESSAGE_ACK_INBOX_FIELD:
@@ -185,7 +179,12 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
                 envelope.policy = <int> <uint32_t> field.value  # protobuf uses the low 32 bits of an enum
         elif field.number >= MESSAGE_PRODUCER_FIELD:
             get_numbered(&field, &envelope.numbered)
-    return decode_events(envelope, headers) if envelope.append.events else 0
+    if not envelope.append.events:
+        return 0
+    status = decode_events(&envelope.append, &field, &envelope.headers, headers)
+    envelope.value = field.data
+    envelope.value_length = field.length
+    return status
 
 
 cdef const uint8_t* envelope_payload(const uint8_t* data, size_t length, uint8_t kind) noexcept nogil:

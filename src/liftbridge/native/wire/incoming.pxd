@@ -5,6 +5,7 @@ cdef struct DirectOutcome:
     bint is_queued  # whether the answer has to wait for the batch
     bint needs_commit
     bint is_duplicate
+    bint is_stored
     int64_t offset
     int64_t timestamp
     Refusal refusal
@@ -22,6 +23,8 @@ cdef struct IncomingMessage:
     bint has_conditions
     PublishConditions conditions  # of a JetStream publisher
     DirectOutcome* outcome  # NULL for a message from NATS, which gets an ack instead
+    const uint8_t* records  # its unstamped records (records.pxi); NULL for a single message from NATS
+    size_t records_length
     # What `MessageClassifier` has found:
     bint is_addressed  # whether it was published to this stream by its name
     bint is_for_another  # whether it was published to another stream on the same subject

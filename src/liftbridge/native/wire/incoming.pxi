@@ -1,11 +1,11 @@
 # Decodes what NATS delivers to a partition, so that the later steps treat envelopes and plain messages alike.
 #
-# Uses: bytes, ttl, appends, envelope, reasons, jetstream, direct
+# Uses: bytes, ttl, appends, envelope, reasons, jetstream, copy_marks
 
 # Copying this is faster than a memset, which compilers turn into an instruction with a long start-up time.
 cdef Envelope PLAIN_ENVELOPE
 PLAIN_ENVELOPE.key_length = -1
-PLAIN_ENVELOPE.ttl = TTL_NONE
+PLAIN_ENVELOPE.headers = HeaderSummary(0, TTL_NONE, False, False, False)
 
 
 cdef inline int decode_incoming(
@@ -22,6 +22,7 @@ cdef inline int decode_incoming(
     message.enveloped = status == 0
     message.has_conditions = False
     message.outcome = NULL
+    message.records = NULL
     if message.enveloped:
         if envelope.mark != NULL:
             message.size -= MARK_BYTES

@@ -10,8 +10,18 @@ cdef enum PartState:
     SENT
     REQUEUED  # this and the next: an earlier attempt may have stored it
     RESENT
-    IN_NATS  # its messages went through NATS, and its entries only have their numbers
+    IN_NATS  # its messages went through NATS, so it has no runs
     FINISHED
+
+
+cdef struct SentMessage:  # what a call needs to answer a message of a part
+    void* batch  # its `PendingBatch`, which the call keeps alive while the message waits, or NULL
+    uint64_t number  # among the messages of the call that expect an ack
+    uint32_t index  # in the batch
+    uint32_t size  # of its records, or of its envelope if it goes through NATS
+    uint32_t correlation  # the position of its correlation id in `Part.correlations`
+    uint16_t correlation_length
+    uint8_t waits, by_key
 
 
 cdef class LaneSupervisorBase:
@@ -42,14 +52,16 @@ cdef class PartOwner:
     cdef bint is_closed
 
     # Handle the leader's result. Returns the first temporary error in it, or None.
-    cdef bytes on_result(self, Part part, const ResultHeader* result, const MessageOutcome* outcomes, errors)
+    cdef bytes on_result(self, Part part, const ResultHeader* result, const OutcomeRange* outcomes, errors)
     cdef int on_failure(self, Part part, bytes error) except -1
     cdef int on_finished(self) except -1
 
 
 cdef class Part:
     cdef PartHeader header
-    cdef ByteBuffer body
+    cdef RunWriter runs
+    cdef ByteBuffer messages, correlations  # a `SentMessage` for each message, and their correlation ids
+    cdef bytes inbox  # the one that its acks name
     cdef PublishLane lane
     cdef Part previous, next  # in its lane
     cdef LaneShare share
@@ -57,14 +69,14 @@ cdef class Part:
     cdef int64_t cost
     cdef uint64_t serial  # its position among all parts of the server
     cdef double created
-    cdef double released  # when it has stopped waiting BEHIND_NATS, or `created`
     cdef uint64_t lane_number  # `lane.next_number` at its creation
     cdef PartState state
     cdef uint32_t unacked  # while it is IN_NATS
     cdef bytes earlier_failure  # of its call in this lane, after which it must not be sent again
 
-    cdef int add(self, const PartEntry* entry, const uint8_t* request) except -1
-    cdef inline const PartEntry* first_entry(self) noexcept
+    # Count a message that has taken `size` bytes. It waits for no answer yet.
+    cdef inline SentMessage* add(self, const uint8_t* correlation, size_t correlation_length, size_t size) except NULL
+    cdef inline SentMessage* message(self, uint32_t index) noexcept
     # Return an error as this part's client has to see it.
     cdef bytes qualify(self, bytes error)
     cdef int fail(self, bytes error) except -1
@@ -79,16 +91,16 @@ cdef class PublishLane:
     cdef readonly StreamRoute route
     cdef readonly int partition
     cdef readonly bytes subject
-    cdef uint64_t version  # of the table, for which the next six are valid
+    cdef uint64_t version  # of the table, for which the next five are valid
     cdef public str leader
     cdef public FrameWriter writer
     cdef readonly LinkPacerBase pacer
     cdef public bint via_nats
     cdef public bint is_numbered
-    cdef public list twins
     cdef uint64_t sender  # also its producer id
     cdef uint64_t next_number
     cdef Part filling  # the part to which a call is adding messages
+    cdef size_t last_bytes, last_count  # of the last one, which predict those of the next
     # Its parts are a linked list, in which those that were sent precede `first_queued`.
     cdef Part first, last, first_queued
     cdef uint64_t requeues  # how often sent parts have been queued again
@@ -101,7 +113,7 @@ cdef class PublishLane:
     # Messages that wait for a commit have their own share, because the others are acked with too few replicas too.
     cdef LaneShare share, commit_share
 
-    cdef Part new_part(self, PartOwner owner, const PartHeader* header, const uint8_t* inbox, size_t inbox_length)
+    cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox, double now)
     cdef int enqueue(self, Part part) except -1
     # A call announces the bytes that it adds to `filling`, and then calls `end_filling`, which sends them.
     cdef inline int announce(self, int64_t size) except -1
@@ -111,7 +123,6 @@ cdef class PublishLane:
 
     # Internal to this part:
     cdef inline PartState first_state(self) except *
-    cdef list working_twins(self)
     cdef int unlink(self, Part part) except -1
     cdef list queued_parts(self)
     cdef int send_queued(self) except -1
@@ -122,7 +133,7 @@ cdef class PublishLane:
     cdef int fail_all_queued(self, bytes error) except -1
     cdef int stall(self) except -1
     cdef int stop_successors(self, Part part, bytes error) except -1
-    cdef int on_result(self, Part part, const ResultHeader* result, const MessageOutcome* outcomes, errors) except -1
+    cdef int on_result(self, Part part, const ResultHeader* result, const OutcomeRange* outcomes, errors) except -1
 
 
 cdef class LaneTable(FrameWriter):
@@ -138,4 +149,4 @@ cdef class LaneTable(FrameWriter):
     cdef public bint batches_linger  # whether `batch.max.time` is set
     cdef readonly uint64_t answered, resent, dropped  # numbers of messages
 
-    cdef PublishLane lane_of(self, StreamRoute route, int partition)
+    cdef inline PublishLane lane_of(self, StreamRoute route, int partition)

@@ -11,7 +11,7 @@
 # - A part that may be stored is resent only if it has producer numbers, and fails only with OUTCOME_UNKNOWN.
 # - Once a part has failed for a temporary reason, the later parts of its call in this lane are not sent any more.
 #
-# Uses: bytes, envelope, reasons, request, read_cycle, parts, routes, shares
+# Uses: bytes, envelope, reasons, request, read_cycle, parts, routes, runs, shares
 
 import secrets
 
@@ -19,7 +19,6 @@ cdef enum:
     FIRST_RETRY_COST = 65536
     MAX_TRANSIT_MS = 30000  # the longest that a part is assumed to be on its way
 
-cdef double STUCK_SECONDS = 1.0  # after which the twins of a lane stop waiting for it
 cdef int64_t ANY_COST = <int64_t> 1 << 60
 cdef bytes CALL_ENDED = temporary_error("the call has ended")
 
@@ -87,7 +86,7 @@ cdef class PartOwner:
         """Return the lanes in which the call has unfinished parts."""
         return lanes_of(self.parts)
 
-    cdef bytes on_result(self, Part part, const ResultHeader* result, const MessageOutcome* outcomes, errors):
+    cdef bytes on_result(self, Part part, const ResultHeader* result, const OutcomeRange* outcomes, errors):
         raise NotImplementedError
 
     cdef int on_failure(self, Part part, bytes error) except -1:
@@ -110,15 +109,27 @@ cdef class Part:
         return self.state == FINISHED
 
     def __dealloc__(self):
-        bytes_free(&self.body)
+        bytes_free(&self.runs.body)
+        bytes_free(&self.messages)
+        bytes_free(&self.correlations)
 
-    cdef int add(self, const PartEntry* entry, const uint8_t* request) except -1:
-        if bytes_reserve(&self.body, sizeof(PartEntry) + entry.length) < 0:
+    cdef inline SentMessage* add(self, const uint8_t* correlation, size_t correlation_length, size_t size) except NULL:
+        cdef SentMessage* message
+        if bytes_reserve(&self.messages, sizeof(SentMessage)) < 0:
             raise MemoryError
-        put(&self.body, entry, sizeof(PartEntry))
-        put(&self.body, request, entry.length)
+        message = self.message(self.header.count)
+        message.waits = False
+        message.size = size
+        message.correlation = self.correlations.length
+        message.correlation_length = correlation_length
+        add_bytes(&self.correlations, correlation, correlation_length)
+        self.messages.length += sizeof(SentMessage)
         self.header.count += 1
-        return self.charge(MESSAGE_COST + max(entry.size, entry.length))
+        self.charge(MESSAGE_COST + size + correlation_length)
+        return message
+
+    cdef inline SentMessage* message(self, uint32_t index) noexcept:
+        return <SentMessage*> self.messages.data + index
 
     cdef inline int charge(self, int64_t cost) except -1:
         cdef LaneTable table = self.lane.table
@@ -129,9 +140,6 @@ cdef class Part:
             if cost < 0 and table.budget.has_waiters:
                 table.budget.serve_waiters()
         return table.shares.charge(self.share, cost)
-
-    cdef inline const PartEntry* first_entry(self) noexcept:
-        return <const PartEntry*> (self.body.data + self.header.inbox_length)
 
     cdef bytes qualify(self, bytes error):
         return with_unknown_outcome(error) if self.state in (REQUEUED, RESENT) else error
@@ -178,7 +186,6 @@ cdef class PublishLane:
         pacer: that of the link, or None. It is set with `use_pacer`.
         via_nats: whether new messages go through NATS instead.
         is_numbered: whether messages without a producer number get one, so that they can be resent.
-        twins: the route and the number of each partition of another stream that has the same subject.
     """
 
     def __init__(self, LaneTable table not None, StreamRoute route not None, int partition):
@@ -192,23 +199,22 @@ cdef class PublishLane:
         self.share = LaneShare(route.partitions)
         self.commit_share = LaneShare(route.partitions)
 
-    cdef Part new_part(self, PartOwner owner, const PartHeader* header, const uint8_t* inbox, size_t inbox_length):
+    cdef Part new_part(self, PartOwner owner, const PartHeader* header, bytes inbox, double now):
         cdef Part part = Part.__new__(Part)
         part.header = header[0]
         part.lane = self
         part.share = self.share_for(header.is_awaited, header.policy)
         part.owner = owner
         part.serial = self.table.last_serial = self.table.last_serial + 1
-        part.created = part.released = time.monotonic()
+        part.created = now
         part.lane_number = self.next_number
         memcpy(part.header.stream_id, <const char*> self.route.stream_id, 16)
         part.header.sender = self.sender
         part.header.partition = self.partition
-        part.header.inbox_length = inbox_length
+        part.header.oldest_number = self.next_number if self.first is None else self.first.lane_number
+        part.inbox = inbox
+        part.runs.open_run = -1
         part.state = IN_NATS  # unless it is enqueued
-        if bytes_reserve(&part.body, inbox_length + 1) < 0:
-            raise MemoryError
-        put(&part.body, inbox, inbox_length)
         self.table.parts[part] = owner.parts[part] = None
         part.charge(MESSAGE_COST)
         if not self.table.is_watched:
@@ -216,6 +222,11 @@ cdef class PublishLane:
         return part
 
     cdef int enqueue(self, Part part) except -1:
+        if bytes_reserve(&part.runs.body, 2 * self.last_bytes) or bytes_reserve(
+            &part.messages, 2 * self.last_count * sizeof(SentMessage),
+        ):
+            raise MemoryError
+        add_bytes(&part.runs.body, <const char*> part.inbox, part.header.inbox_length)
         part.state = AWAITING_PARTITION if self.route.flags_of(self.partition) & ROUTE_WAITING else self.first_state()
         part.previous = self.last
         if self.last is None:
@@ -248,8 +259,7 @@ cdef class PublishLane:
         return parts_from(self.first_queued)
 
     cdef inline PartState first_state(self) except *:
-        # The copy of a message that a twin has acked may still be in NATS, whichever server has published it.
-        return BEHIND_NATS if self.twins or (self.route.in_nats and self.partition in self.route.in_nats) else QUEUED
+        return BEHIND_NATS if self.route.in_nats and self.partition in self.route.in_nats else QUEUED
 
     cdef inline LaneShare share_for(self, bint is_awaited, int64_t policy):
         return self.commit_share if is_awaited and policy == POLICY_ALL else self.share
@@ -334,7 +344,7 @@ cdef class PublishLane:
             if pacer is not None and not has_turn and (pacer.room <= 0 or pacer.has_waiters):
                 self.is_held = True
                 self.hold_shares(True)
-                pacer.queue_for_turn(self, sizeof(PartHeader) + part.body.length)
+                pacer.queue_for_turn(self, sizeof(PartHeader) + part.runs.body.length)
                 break
             has_turn = False
             self.first_queued = part.next
@@ -342,62 +352,26 @@ cdef class PublishLane:
             self.table.last_attempt_id += 1
             part.header.previous = 0 if part is self.first else self.last_attempt_id
             part.header.attempt_id = self.last_attempt_id = self.table.last_attempt_id
-            part.header.length = part.body.length
+            part.header.length = part.runs.body.length
             self.table.in_flight[part.header.attempt_id] = part
-            part.header.oldest_number = self.first.lane_number
             part.state = RESENT if part.state == REQUEUED else SENT
             if part.state == RESENT:
                 part.header.age = MAX_TRANSIT_MS + int(1000 * (time.monotonic() - part.created))
                 self.table.resent += part.header.count
-            writer.add_part(&part.header, part.body.data, part)
+            writer.add_part(&part.header, part.runs.body.data, part)
             if pacer is not None:
                 pacer.count(sizeof(PartHeader) + part.header.length)
         return 0
 
-    # -- waiting for other routes (broker/publishing/overtaking.py)
+    # -- waiting for NATS (broker/publishing/overtaking.py) and for the partition
 
-    cdef list working_twins(self):
-        """Return the lanes of the twins that have parts, unless they are stuck."""
-        cdef PublishLane twin
-        cdef Part oldest
-        cdef list working = []
-        for route, partition in self.twins or ():
-            twin = (<StreamRoute> route).lanes.get(partition)
-            if twin is not None and (oldest := twin.first) is not None:
-                awaits_turn = oldest.state == BEHIND_NATS and twin not in self.table.stalled
-                if awaits_turn or time.monotonic() < oldest.released + STUCK_SECONDS:
-                    working.append(twin)
-        return working
-
-    def is_twin_sending(self) -> bool:
-        return any([(<PublishLane> twin).first.state != BEHIND_NATS for twin in self.working_twins()])
-
-    def begin_flush(self) -> bool:
-        """Choose the parts that `end_flush` sends, and return whether there are any.
-
-        They end before the first that would overtake a twin's part of the same call, or one that expects no ack.
-        """
-        cdef Part part, other
-        cdef dict owner_ends = {}  # the serial of each call's first part in a twin
-        cdef uint64_t end = self.table.last_serial + 1
-        cdef bint has_released = False
-        for twin in self.working_twins():
-            for other in parts_from((<PublishLane> twin).first):
-                owner_ends[other.owner] = min(owner_ends.get(other.owner, other.serial), other.serial)
-                if not other.header.is_awaited and other.state not in (SENT, RESENT):
-                    end = min(end, other.serial)
+    def release_behind_nats(self) -> None:
+        """Let `end_flush` send the parts so far. Later ones wait only for messages that go through NATS from now on."""
+        cdef Part part
         for part in self.queued_parts():
-            if part.state != BEHIND_NATS:
-                continue
-            end = min(end, owner_ends.get(part.owner, end))
-            if part.serial > end:
-                break
-            part.state = QUEUED
-            part.released = time.monotonic()
-            has_released = True
-        if has_released:
-            self.route.in_nats.discard(self.partition)
-        return has_released
+            if part.state == BEHIND_NATS:
+                part.state = QUEUED
+        self.route.in_nats.discard(self.partition)
 
     def end_flush(self) -> None:
         """Continue, because the messages that went through NATS have reached the leader."""
@@ -477,13 +451,17 @@ cdef class PublishLane:
                 other = other.previous
         return 0
 
-    cdef int on_result(self, Part part, const ResultHeader* result, const MessageOutcome* outcomes, errors) except -1:
+    cdef int on_result(self, Part part, const ResultHeader* result, const OutcomeRange* outcomes, errors) except -1:
         cdef bytes error
+        cdef uint64_t count = 0
+        cdef uint32_t index
         if result.status == PART_ANSWERED:
-            if result.count != part.header.count:
+            for index in range(result.ranges):
+                count += outcomes[index].count
+            if count != part.header.count:
                 raise ValueError("a result has the wrong number of messages")
             self.last_error = None
-            self.table.answered += result.count
+            self.table.answered += count
             self.table.shares.record_answer(part.share, part.cost)
             if (error := part.owner.on_result(part, result, outcomes, errors)) is not None:
                 self.stop_successors(part, error)
@@ -517,8 +495,8 @@ cdef class LaneTable(FrameWriter):
     def __len__(self):
         return len(self.parts)
 
-    cdef PublishLane lane_of(self, StreamRoute route, int partition):
-        cdef PublishLane lane = route.lanes.get(partition)
+    cdef inline PublishLane lane_of(self, StreamRoute route, int partition):
+        cdef PublishLane lane = <PublishLane> route.lanes[partition]
         if lane is None:
             lane = route.lanes[partition] = PublishLane(self, route, partition)
         if lane.route is not route:
@@ -542,9 +520,9 @@ cdef class LaneTable(FrameWriter):
             result = <const ResultHeader*> p
             errors = []
             p = check_result(p, end, errors)
-            self.add_result(result[0], <const MessageOutcome*> (result + 1), errors)
+            self.add_result(result[0], <const OutcomeRange*> (result + 1), errors)
 
-    cdef int add_result(self, ResultHeader header, const MessageOutcome* outcomes, errors) except -1:
+    cdef int add_result(self, ResultHeader header, const OutcomeRange* outcomes, errors) except -1:
         cdef Part part = self.in_flight.get(header.attempt_id)
         return 0 if part is None else part.lane.on_result(part, &header, outcomes, errors)
 

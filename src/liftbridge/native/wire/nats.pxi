@@ -1,11 +1,14 @@
 # The parser of a client connection to NATS, and the base of the sinks that receive its messages.
 #
-# Uses: bytes, ttl, appends, envelope, direct
+# Uses: bytes, ttl, appends, envelope, copy_marks
 
 include "../shared/filter_rules.pxi"
 
 cdef extern from "native/shared/filter_rules.h" nogil:
     bint subject_passes(const filter_rules* rules, const uint8_t* subject, size_t length)
+
+cdef extern from * nogil:
+    int __builtin_ctzll(uint64_t value)
 
 cdef enum:
     PARSE_MORE = 0
@@ -29,7 +32,22 @@ class ProtocolError(Exception):
     """The received data violates the NATS protocol. The connection cannot be used any more."""
 
 
-cdef int parse_line(const uint8_t* p, const uint8_t* end, MessageLine* line) noexcept nogil:
+cdef inline const uint8_t* token_end(const uint8_t* p, const uint8_t* end) noexcept nogil:
+    """Return the first space or tab, or `end`. Subjects are long enough to be worth searching by words."""
+    cdef uint64_t word, low_bytes
+    while end - p >= 8:
+        memcpy(&word, p, 8)
+        low_bytes = (word - 0x2121212121212121ULL) & ~word & 0x8080808080808080ULL  # marks the first one below 33
+        if low_bytes:
+            p += __builtin_ctzll(low_bytes) >> 3
+            break
+        p += 8
+    while p < end and p[0] != 32 and p[0] != 9:
+        p += 1
+    return p
+
+
+cdef inline int parse_line(const uint8_t* p, const uint8_t* end, MessageLine* line) noexcept nogil:
     """Parse `subject sid [reply] [header size] size`, the part of a MSG or HMSG line after the name."""
     cdef const uint8_t* tokens[5]
     cdef size_t lengths[5]
@@ -45,8 +63,7 @@ cdef int parse_line(const uint8_t* p, const uint8_t* end, MessageLine* line) noe
         if count == 5:
             return -1
         start = p
-        while p < end and p[0] != 32 and p[0] != 9:
-            p += 1
+        p = token_end(p, end)
         tokens[count] = start
         lengths[count] = p - start
         count += 1

@@ -5,11 +5,11 @@
 #   pending_records.pxi   adds it to the batch
 #   pending_acks.pxi      keeps its answer until the batch is stored or committed
 #
-# `PartitionSink.add` has the steps for a message from NATS, and `store_directly` (outgoing.pxi) those for one from a
-# lane. Both end in `PartitionSink.store`.
+# `PartitionSink.store` is the only way into the log. It gets the messages from NATS one by one, and of a run from a
+# lane (parts.pxi) only the first, whose fate the others normally share.
 #
-# Uses: bytes, ttl, appends, envelope, reasons, direct, nats, incoming, counters, ack_queue, standby, classifier,
-# pending_records, checker, pending_acks
+# Uses: bytes, ttl, appends, envelope, records, reasons, copy_marks, nats, incoming, counters, ack_queue, standby,
+# classifier, pending_records, checker, pending_acks
 
 cdef enum:
     MAX_QUEUED = 16777216  # the maximum size of the messages that a partition queues during a leader change
@@ -66,6 +66,7 @@ cdef class PartitionSink(SubscriptionSink):
 
     def __dealloc__(self):
         bytes_free(&self.headers)
+        bytes_free(&self.encoded)
         bytes_free(&self.queued)
 
     def set_keyed(
@@ -120,7 +121,7 @@ cdef class PartitionSink(SubscriptionSink):
     # -- messages from NATS
 
     cdef void reject(self) noexcept nogil:
-        self.counts.received(0, SOURCE_NATS, 0)  # the source is unknown, so it has no rate
+        self.counts.received(1, 0, SOURCE_NATS, 0)  # the source is unknown, so it has no rate
         self.counts.refused(1)
 
     cdef void drop_copy(self) noexcept nogil:
@@ -141,8 +142,8 @@ cdef class PartitionSink(SubscriptionSink):
             return 0
         if self.header_size:
             keeps_headers = self.classifier.read_nats_headers(&message, &delivery, &self.headers)
-            if message.envelope.ttl == TTL_NONE:
-                message.envelope.ttl = self.ttl
+            if message.envelope.headers.ttl == TTL_NONE:
+                message.envelope.headers.ttl = self.ttl
         message.is_no_ack = self.classifier.is_no_ack(&message, self.checker.check_offsets)
         # The metadata of a listener may have a second stream on this subject before that of this server does.
         message.may_be_held = message.is_no_ack or not (message.is_addressed or message.envelope.append.conditional)
@@ -156,7 +157,7 @@ cdef class PartitionSink(SubscriptionSink):
         if self.standby is not None and self.standby.mode == STANDBY_HOLD_NO_ACK:  # it must not pass the held ones
             self.counts.refused(1)
             return self.acks.encoder.refuse(&message, &self.checker.closed, now)
-        return self.store(&message)
+        return self.store(&message, &self.headers)
 
     cdef bint offer_to_standby(self, IncomingMessage message, const Delivery* delivery) except -1 nogil:
         """Return whether `standby` has dealt with `message`, which is a copy because `validate` modifies it."""
@@ -174,33 +175,54 @@ cdef class PartitionSink(SubscriptionSink):
         ids.number[0] = numbered.producer
         ids.number[1] = numbered.number
         ids.has_stored_number = (
-            numbered.producer != 0 and find_copy(self.records.deduplication, &numbered.producer, numbered.number) >= 0
+            numbered.producer != 0 and self.records.deduplication.find_number(numbered.producer, numbered.number) >= 0
         )
         if is_valid:
             self.classifier.use_key_subject(&message, buffer)
         return self.standby.offer(delivery, &message, &ids, is_valid)
 
+    cdef inline int add_delivered(self, IncomingMessage* message) except -1 nogil:
+        """Add a message from NATS to the batch."""
+        cdef const Envelope* envelope = &message.envelope
+        cdef const uint8_t* subject = message.subject
+        cdef size_t subject_length = message.subject_length
+        cdef uint8_t[MAX_KEY_SUBJECT] buffer
+        cdef record_fields record
+        self.classifier.use_key_subject(message, buffer)
+        record.subject, record.subject_len = message.subject, message.subject_length
+        message.subject, message.subject_length = subject, subject_length  # for its ack
+        record.reply, record.reply_len = message.reply, message.reply_length
+        record.key = envelope.key if envelope.key_length >= 0 else NULL
+        record.key_len = max(envelope.key_length, 0)
+        record.value, record.value_len = envelope.value, envelope.value_length
+        record.headers, record.headers_len = self.headers.data, self.headers.length
+        record.expiry = envelope.headers.ttl
+        record.is_for_nats = False
+        record.producer, record.place = envelope.numbered.producer, number_place(&envelope.numbered)
+        if envelope.append.events:
+            self.encoded.length = 0
+            put_events(&self.encoded, record, &envelope.append, self.records.keyed, message.is_no_ack)
+            message.records, message.records_length = self.encoded.data, self.encoded.length
+        return self.records.add(message, &self.headers, &record)
+
     # -- all messages
 
     cdef bint accept(self, IncomingMessage* message, MessageSource source) noexcept nogil:
         """Count a message, and return whether to go on with it."""
-        self.counts.received(message.size, source, max(message.envelope.append.events, 1u))
+        self.counts.received(1, message.size, source, max(message.envelope.append.events, 1u))
         if has_text_subjects(message):
             return True
         self.messages_undecodable += 1
         self.counts.refused(1)
         return False
 
-    cdef int store(self, IncomingMessage* message) except -1 nogil:
+    cdef int store(self, IncomingMessage* message, const ByteBuffer* headers) except -1 nogil:
         """Add a message to the batch, refuse it, or ack it as a duplicate. Returns whether the batch is full."""
-        cdef uint8_t[MAX_KEY_SUBJECT] buffer
-        cdef const uint8_t* subject = message.subject
-        cdef size_t length = message.subject_length
         cdef int64_t newest = OFFSET_UNKNOWN
         self.records.place(message)
         message.has_new_id = False
         message.refusal = self.checker.validate(message)
-        if message.refusal.error == ACK_OK and self.answer_by_id(message):
+        if message.refusal.error == ACK_OK and self.answer_by_id(message, headers):
             return False
         # An invalid message takes this step too, because its refusal uses up its number.
         if message.envelope.numbered.producer and self.answer_by_number(message):
@@ -215,17 +237,43 @@ cdef class PartitionSink(SubscriptionSink):
             self.counts.refused(1)
             self.acks.add_conflict(message, newest)  # its number stays unused, so that a retry gets the same answer
             return False
-        self.classifier.use_key_subject(message, buffer)
-        self.records.add(message, &self.headers)
-        message.subject = subject  # for its ack
-        message.subject_length = length
+        if message.records == NULL:
+            self.add_delivered(message)
+        else:
+            self.records.add(message, headers, NULL)
         self.acks.add_stored(message)
         return self.records.is_full()
 
-    cdef inline bint answer_by_id(self, IncomingMessage* message) except -1 nogil:
+    cdef uint32_t store_following(self, IncomingMessage* message, uint32_t count) except? 0 nogil:
+        """Add up to `count` messages of a run, after `store` has added the one before them. Returns how many, and
+        extends the records of `message` over them.
+
+        They are new and in order, because they have higher numbers than that message, and no ids. It stops before a
+        message whose size, key or expected offset `store` has to check.
+        """
+        cdef const uint8_t* first = message.records + message.records_length
+        cdef size_t size, length = 0, total_size = 0
+        cdef uint32_t taken = 0
+        if self.records.keyed or self.classifier.partitions > 1:  # the stream is keyed, or is becoming so
+            return 0
+        if self.checker.check_offsets and message.envelope.expected_offset != -1:
+            return 0
+        while taken < count and not self.records.would_be_full(taken, length):
+            size = ENVELOPE_HEADER + unstamped_content(first + length)
+            if size > self.checker.max_message_bytes:
+                break
+            total_size += size
+            length += record_length(first + length)
+            taken += 1
+        self.records.add_records(first, length, taken, False)
+        self.counts.received(taken, total_size, SOURCE_GRPC, taken)
+        message.records_length += length
+        return taken
+
+    cdef inline bint answer_by_id(self, IncomingMessage* message, const ByteBuffer* headers) except -1 nogil:
         """Ack a message as a duplicate if its id is known, and return whether it is."""
         cdef const ProducerNumber* numbered = &message.envelope.numbered
-        cdef int64_t first = self.records.find_original(message, &self.headers)
+        cdef int64_t first = self.records.find_original(message, headers)
         cdef bint is_resent
         message.has_new_id = first == NEW_ID
         if first >= 0:
@@ -248,10 +296,7 @@ cdef class PartitionSink(SubscriptionSink):
         if self.checker.readonly or self.is_queueing:
             numbered.producer = 0
             return False
-        if message.is_addressed:
-            place = self.records.deduplication.find_number(numbered.producer, numbered.number)
-        else:
-            place = find_copy(self.records.deduplication, &numbered.producer, numbered.number)
+        place = self.records.deduplication.find_number(numbered.producer, numbered.number)
         if place >= 0:
             self.counts.duplicate()
             self.acks.add_duplicate(message, place, False)
@@ -259,6 +304,8 @@ cdef class PartitionSink(SubscriptionSink):
         # A stream that only shares the subject may not have seen the earlier messages of the producer.
         if message.is_addressed:
             refusal = self.checker.check_number(message, place)
+        elif place == NUMBER_PASSED:
+            numbered.unacked = MAX_UNACKED  # UNACKED_IF_LATE in shared/batch.h
         if refusal != NULL:
             self.counts.refused(1)
             self.acks.add_number_refusal(message, refusal)
@@ -269,6 +316,7 @@ cdef class PartitionSink(SubscriptionSink):
     cpdef int appended(self, int64_t next_offset) except -1:
         """Start a new batch after the current one was appended. `next_offset` is the new end of the log."""
         self.records.appended(next_offset)
+        bytes_clear(&self.encoded)
         self.checker.has_failed_write = False
         return 0
 
@@ -296,3 +344,4 @@ cdef class PartitionSink(SubscriptionSink):
         self.records.builder.release()
         self.acks.shrink()
         bytes_free(&self.headers)
+        bytes_free(&self.encoded)

@@ -1,13 +1,16 @@
 # The frames in which published messages travel to their leader, and their results back.
 #
-# A part is a run of one call's messages for one partition. Numbers are little-endian, and parts.pxd has the structs.
+# A part has messages of one call for one partition. It consists of runs, whose messages differ only in their records.
+# Most parts are a single run. Numbers are little-endian, and parts.pxd has the structs.
 #
-#   part    PartHeader, the call's ack inbox, and for each message a PartEntry and the request as its client encoded it
-#   result  ResultHeader, a MessageOutcome for each message, and PublishAsyncErrors that each have a 4-byte length
+#   part    PartHeader, the client's ack inbox, and runs
+#   run     MessageRun, a correlation id, and unstamped records (records.pxi) with ascending producer numbers
+#   result  ResultHeader, OutcomeRanges, and PublishAsyncErrors that each have a 4-byte length
 #
-# A frame has either parts or results, for any number of partitions.
+# A frame has either parts or results, for any number of partitions. A leader checks only the bounds of a record from
+# another server, which has checked its content.
 #
-# Uses: bytes, reasons, read_cycle
+# Uses: bytes, envelope, records, reasons, read_cycle
 
 cdef enum:
     FULL_FRAME_BYTES = 131072  # a frame of this size does not wait for the end of the read cycle
@@ -23,19 +26,40 @@ cdef inline const uint8_t* skip_bytes(const uint8_t* p, const uint8_t* end, uint
 
 cdef const uint8_t* check_part(const uint8_t* p, const uint8_t* end) except NULL:
     cdef const PartHeader* header = <const PartHeader*> p
-    cdef const PartEntry* entry
-    p = skip_bytes(p, end, sizeof(PartHeader))
-    end = skip_bytes(p, end, header.length)
-    p = skip_bytes(p, end, header.inbox_length)
-    for _ in range(header.count):
-        entry = <const PartEntry*> p
-        p = skip_bytes(p, end, sizeof(PartEntry))
-        p = skip_bytes(p, end, entry.length)
+    cdef const MessageRun* run
+    cdef const uint8_t* inbox = skip_bytes(p, end, sizeof(PartHeader))
+    cdef uint64_t count = 0
+    end = skip_bytes(inbox, end, header.length)
+    p = skip_bytes(inbox, end, header.inbox_length)
+    while p < end:
+        run = <const MessageRun*> p
+        p = skip_bytes(p, end, sizeof(MessageRun))
+        p = skip_bytes(p, end, run.length)
+        skip_bytes(<const uint8_t*> (run + 1), p, run.correlation_length)
+        if not has_valid_records(run):
+            raise ValueError("a forwarded part has an invalid record")
+        count += run.count
+    if count != header.count or header.policy > POLICY_NONE or not is_utf8(inbox, header.inbox_length):
+        raise ValueError("a forwarded part has an invalid inbox, ack policy or number of messages")
     return end
 
 
-cdef inline const PartEntry* next_entry(const PartEntry* entry) noexcept:
-    return <const PartEntry*> (<const uint8_t*> (entry + 1) + entry.length)
+cdef bint has_valid_records(const MessageRun* run) noexcept:
+    cdef const uint8_t* p = first_record(run)
+    cdef const uint8_t* end = <const uint8_t*> next_run(run)
+    cdef record_fields record
+    for _ in range(max(run.count, run.events)):
+        if (p := unstamped_read(p, end, &record)) == NULL:
+            return False
+    return p == end and (run.count == 1 or (run.count and not run.events))
+
+
+cdef inline const uint8_t* first_record(const MessageRun* run) noexcept:
+    return <const uint8_t*> (run + 1) + run.correlation_length
+
+
+cdef inline const MessageRun* next_run(const MessageRun* run) noexcept:
+    return <const MessageRun*> (<const uint8_t*> (run + 1) + run.length)
 
 
 cdef const uint8_t* check_result(const uint8_t* p, const uint8_t* end, list errors) except NULL:
@@ -43,7 +67,7 @@ cdef const uint8_t* check_result(const uint8_t* p, const uint8_t* end, list erro
     cdef const uint8_t* error
     cdef uint32_t index, length = 0
     p = skip_bytes(p, end, sizeof(ResultHeader))
-    p = skip_bytes(p, end, header.count * <uint64_t> sizeof(MessageOutcome))
+    p = skip_bytes(p, end, header.ranges * <uint64_t> sizeof(OutcomeRange))
     for index in range(header.errors):
         error = skip_bytes(p, end, sizeof(length))
         memcpy(&length, p, sizeof(length))
@@ -51,8 +75,8 @@ cdef const uint8_t* check_result(const uint8_t* p, const uint8_t* end, list erro
         if not is_valid_error(error, p):
             raise ValueError("a result has an error that is not a PublishAsyncError")
         errors.append(error[:length])
-    for index in range(header.count):
-        if (<const MessageOutcome*> (header + 1))[index].error > header.errors:
+    for index in range(header.ranges):
+        if (<const OutcomeRange*> (header + 1))[index].error > header.errors:
             raise ValueError("a result refers to an error that it lacks")
     if header.status != PART_ANSWERED and not header.errors:
         raise ValueError("the result of a failed part has no cause")
@@ -78,30 +102,23 @@ cdef class FrameWriter:
         bytes_free(&self.data)
 
     cdef int add_part(self, const PartHeader* header, const uint8_t* body, owner) except -1:
-        self.write(header, sizeof(PartHeader))
-        self.write(body, header.length)
+        add_bytes(&self.data, header, sizeof(PartHeader))
+        add_bytes(&self.data, body, header.length)
         return self.flush_soon()
 
-    cdef int add_result(self, ResultHeader header, const MessageOutcome* outcomes, errors) except -1:
+    cdef int add_result(self, ResultHeader header, const OutcomeRange* outcomes, errors) except -1:
         cdef bytes error
         cdef uint32_t length
-        self.write(&header, sizeof(header))
-        self.write(outcomes, header.count * sizeof(MessageOutcome))
+        add_bytes(&self.data, &header, sizeof(header))
+        add_bytes(&self.data, outcomes, header.ranges * sizeof(OutcomeRange))
         for error in errors:
             length = len(error)
-            self.write(&length, sizeof(length))
-            self.write(<const char*> error, length)
+            add_bytes(&self.data, &length, sizeof(length))
+            add_bytes(&self.data, <const char*> error, length)
         return self.flush_soon()
 
     cdef int add_failure(self, uint64_t attempt_id, uint32_t status, bytes error) except -1:
         return self.add_result(ResultHeader(attempt_id, 0, status, 0, 1), NULL, (error,))
-
-    cdef int write(self, const void* data, size_t length) except -1:
-        if bytes_reserve(&self.data, length) < 0:
-            raise MemoryError
-        if length:
-            put(&self.data, data, length)
-        return 0
 
     cdef int flush_soon(self) except -1:
         if self.read_cycle is not None and self.read_cycle.is_open and self.data.length < FULL_FRAME_BYTES:

@@ -69,6 +69,8 @@ cdef class PendingAcks:
 
     cdef inline int add_stored(self, const IncomingMessage* message) except -1 nogil:
         """Ack a message that was added to the batch."""
+        if message.outcome != NULL:
+            message.outcome.is_stored = True
         if message.envelope.policy == POLICY_LEADER and not self.commits_before_acks:
             self.push(self.leader, message, message.offset, False, NULL)
         elif message.envelope.policy in (POLICY_LEADER, POLICY_ALL):

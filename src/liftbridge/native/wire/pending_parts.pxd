@@ -1,32 +1,33 @@
 cdef enum:
-    RECEIVED_PART_BYTES = 256  # an estimate of its memory, without the outcomes
+    RECEIVED_PART_BYTES = 256  # an estimate of its memory
 
 
 cdef class ReceivedPart:
     cdef PartHeader header
     cdef FrameWriter results  # None once the result is sent
-    cdef MessageOutcome* outcomes
+    cdef ByteBuffer outcomes  # `OutcomeRange`s
+    cdef uint32_t decided  # how many messages they cover
     cdef dict errors  # their positions in the result; None without any
     cdef int64_t end  # its result waits for the offsets below this one; -1 if it waits for nothing
     cdef bint needs_commit
     cdef bint needs_confirmation  # whether a deposed leader could be wrong about one of its refusals
     cdef int64_t commit_time
-    cdef bytes body  # this and the next two are set while it waits for NATS
-    cdef uint64_t copies_end
-    cdef bint awaits_turn  # whether its copies have yet to be queued
 
-    cdef int refuse(self, uint32_t index, bytes error) except -1
+    # Add the outcome of the next messages, whose `error` is set here.
+    cdef int add(self, OutcomeRange outcome, bytes error) except -1
     cdef int fail(self, uint32_t status, bytes error) except -1
     cdef int answer(self) except -1
+
+    # Internal to this part:
+    cdef int refuse_from(self, int64_t offset, bytes error) except -1
 
 cdef ReceivedPart receive_part(const PartHeader* header, FrameWriter results)
 
 
 cdef class PendingParts:
     cdef list awaiting_sync, awaiting_commit
-    cdef list awaiting_nats  # accepted, but not given to the sink yet
     cdef ReceivedPart current  # the part whose messages are being added to the sink
-    cdef dict last_attempt_ids  # by sender
+    cdef dict last_attempt_ids  # by sender; clearing this makes the successors of all earlier parts retry
     cdef size_t waiting  # the number of messages that wait for a sync or commit
     cdef public object confirm
 
@@ -37,8 +38,6 @@ cdef class PendingParts:
     cdef int refuse_from(self, int64_t offset, bytes error) except -1
     # Make the senders resend everything, because the outcome is unknown.
     cdef int interrupt(self, bytes error) except -1
-    # Fail the parts that wait for NATS, and make the successors of all earlier parts retry.
-    cdef int break_chains(self, uint32_t status, bytes error) except -1
     cdef inline size_t memory(self) noexcept
 
     # Internal to this part:

@@ -5,7 +5,7 @@
 # - Each part gets exactly one result.
 # - After a message has failed for a temporary reason, no successor of its part is stored.
 #
-# Uses: reasons, parts
+# Uses: bytes, reasons, parts
 
 cdef bytes LEADERSHIP_UNCONFIRMED = temporary_error("the leader cannot confirm that it still leads the partition")
 
@@ -15,13 +15,44 @@ cdef class ReceivedPart:
     """A part on its leader, with the outcomes of its messages so far."""
 
     def __dealloc__(self):
-        free(self.outcomes)
+        bytes_free(&self.outcomes)
 
-    cdef int refuse(self, uint32_t index, bytes error) except -1:
-        if self.errors is None:
-            self.errors = {}
-        self.outcomes[index].error = self.errors.setdefault(error, len(self.errors) + 1)
+    cdef int add(self, OutcomeRange outcome, bytes error) except -1:
+        cdef OutcomeRange* last = NULL
+        if self.outcomes.length:
+            last = <OutcomeRange*> (self.outcomes.data + self.outcomes.length) - 1
+        if error is not None:
+            self.errors = self.errors or {}
+            outcome.error = self.errors.setdefault(error, len(self.errors) + 1)
+        self.decided += outcome.count
+        if (
+            last != NULL and outcome.offset == (last.offset + last.count if last.offset >= 0 else -1)
+            and outcome.timestamp == last.timestamp and outcome.error == last.error
+            and outcome.is_duplicate == last.is_duplicate
+        ):
+            last.count += outcome.count
+        elif outcome.count:
+            add_bytes(&self.outcomes, &outcome, sizeof(OutcomeRange))
         return 0
+
+    cdef int refuse_from(self, int64_t offset, bytes error) except -1:
+        """Refuse the messages whose outcomes rest on the offsets from `offset` on, and those that have none yet."""
+        cdef bytes before = bytes_take(&self.outcomes)
+        cdef OutcomeRange outcome
+        cdef uint32_t kept, count
+        cdef size_t index
+        self.end = -1
+        self.decided = 0
+        for index in range(len(before) // sizeof(OutcomeRange)):
+            outcome = (<const OutcomeRange*> PyBytes_AS_STRING(before))[index]
+            kept = count = outcome.count
+            if outcome.offset >= 0:
+                outcome.count = kept = min(max(offset - outcome.offset, 0), count)
+                self.end = offset if kept else self.end
+            self.add(outcome, None)
+            self.add(OutcomeRange(-1, 0, count - kept, 0, False), error if kept < count else None)
+        count = self.header.count - self.decided
+        return self.add(OutcomeRange(-1, 0, count, 0, False), error) if count else 0
 
     cdef int fail(self, uint32_t status, bytes error) except -1:
         cdef FrameWriter results = self.results
@@ -31,10 +62,11 @@ cdef class ReceivedPart:
     cdef int answer(self) except -1:
         cdef FrameWriter results = self.results
         cdef object errors = () if self.errors is None else list(self.errors)
+        cdef uint32_t ranges = self.outcomes.length // sizeof(OutcomeRange)
         self.results = None
         return results.add_result(
-            ResultHeader(self.header.attempt_id, self.commit_time, PART_ANSWERED, self.header.count, len(errors)),
-            self.outcomes, errors,
+            ResultHeader(self.header.attempt_id, self.commit_time, PART_ANSWERED, ranges, len(errors)),
+            <const OutcomeRange*> self.outcomes.data, errors,
         )
 
     def on_confirmation(self, bint is_leader) -> None:
@@ -46,15 +78,9 @@ cdef class ReceivedPart:
 
 cdef ReceivedPart receive_part(const PartHeader* header, FrameWriter results):
     cdef ReceivedPart part = ReceivedPart.__new__(ReceivedPart)
-    cdef uint32_t index
     part.header = header[0]
     part.results = results
     part.end = -1
-    part.outcomes = <MessageOutcome*> malloc(header.count * sizeof(MessageOutcome) + 1)
-    if part.outcomes == NULL:
-        raise MemoryError
-    for index in range(header.count):
-        part.outcomes[index] = MessageOutcome(-1, 0, 0, False)
     return part
 
 
@@ -68,12 +94,11 @@ cdef class PendingParts:
     def __cinit__(self):
         self.awaiting_sync = []
         self.awaiting_commit = []
-        self.awaiting_nats = []
         self.last_attempt_ids = {}
 
     cdef inline size_t memory(self) noexcept:
         cdef size_t parts = len(self.awaiting_sync) + len(self.awaiting_commit)
-        return parts * RECEIVED_PART_BYTES + self.waiting * sizeof(MessageOutcome)
+        return parts * RECEIVED_PART_BYTES + self.waiting * sizeof(OutcomeRange)  # at most
 
     cdef int complete_current(self) except -1:
         cdef ReceivedPart part = self.current
@@ -111,7 +136,6 @@ cdef class PendingParts:
     cdef int refuse_from(self, int64_t offset, bytes error) except -1:
         cdef ReceivedPart part = self.current
         cdef list queue, affected = []
-        cdef uint32_t index
         for queue in (self.awaiting_sync, self.awaiting_commit):
             while queue and (<ReceivedPart> queue[len(queue) - 1]).end > offset:
                 affected.append(queue.pop())
@@ -121,15 +145,11 @@ cdef class PendingParts:
         if self.current is not None:
             affected.append(self.current)
         for part in affected:
-            part.end = -1
-            for index in range(part.header.count):
-                if 0 <= part.outcomes[index].offset < offset:
-                    part.end = offset
-                elif part.outcomes[index].offset >= offset or not part.outcomes[index].error:
-                    part.refuse(index, error)
+            part.refuse_from(offset, error)
             self.current = part
             self.complete_current()
-        return self.break_chains(PART_RETRYABLE_ERROR, error)
+        self.last_attempt_ids.clear()
+        return 0
 
     cdef int interrupt(self, bytes error) except -1:
         cdef ReceivedPart part
@@ -140,16 +160,7 @@ cdef class PendingParts:
         self.awaiting_sync = []
         self.awaiting_commit = []
         self.waiting = 0
-        self.break_chains(PART_RETRYABLE_ERROR, error)
-        for part in parts:
-            part.fail(PART_INTERRUPTED, error)
-        return 0
-
-    cdef int break_chains(self, uint32_t status, bytes error) except -1:
-        cdef ReceivedPart part
-        cdef list parts = self.awaiting_nats
-        self.awaiting_nats = []
         self.last_attempt_ids.clear()
         for part in parts:
-            part.fail(status, error)
+            part.fail(PART_INTERRUPTED, error)
         return 0

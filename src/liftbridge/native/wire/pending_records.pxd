@@ -11,21 +11,20 @@ cdef class PendingRecords:
 
     cdef inline int64_t next_offset(self) noexcept nogil
     cdef inline bint is_full(self) noexcept nogil
+    cdef inline bint would_be_full(self, uint32_t count, size_t length) noexcept nogil
     cdef inline void place(self, IncomingMessage* message) noexcept nogil
     cdef inline size_t id_key_length(self, const IncomingMessage* message) noexcept nogil
     cdef inline int64_t find_original(self, const IncomingMessage* message, const ByteBuffer* headers) noexcept nogil
-    cdef inline int add(self, IncomingMessage* message, ByteBuffer* headers) except -1 nogil
+    cdef inline int add(
+        self, IncomingMessage* message, const ByteBuffer* headers, const record_fields* fields,
+    ) except -1 nogil
+    cdef inline int add_records(self, const uint8_t* first, size_t size, uint32_t count, bint has_ids) except -1 nogil
     cdef inline void pass_number(self, const IncomingMessage* message) noexcept nogil
     cdef int appended(self, int64_t next_offset) except -1
     cdef int discard(self) except -1
 
     # Internal to this part:
+    cdef inline int add_fields(self, const record_fields* fields, bint is_no_ack, bint has_id) except -1 nogil
     cdef inline int64_t find_id(
         self, const IncomingMessage* message, const ByteBuffer* headers, size_t key_length,
     ) noexcept nogil
-    cdef int add_earlier_events(self, IncomingMessage* message, ByteBuffer* headers) except -1 nogil
-    cdef inline int add_record(
-        self, IncomingMessage* message, const ByteBuffer* headers, uint64_t producer, uint64_t place,
-    ) except -1 nogil
-    cdef int add_id(self, IncomingMessage* message, const ByteBuffer* headers) except -1 nogil
-    cdef inline int mark_as_no_ack(self, size_t start) except -1 nogil

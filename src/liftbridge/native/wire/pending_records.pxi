@@ -5,10 +5,7 @@
 #   the sink appends the batches in order.
 # - The deduplication state has the ids and producer numbers of the log and of this batch.
 #
-# Uses: bytes, delays, appends, envelope, incoming, counters
-
-cdef extern from "native/shared/no_ack.h" nogil:
-    void mark_no_ack(uint8_t* record)
+# Uses: bytes, delays, envelope, records, incoming, counters
 
 cdef enum:
     MAX_CLOCK_STEP_BACK = 1000000000  # ns
@@ -34,8 +31,12 @@ cdef class PendingRecords:
         return self.first_offset + self.builder.count
 
     cdef inline bint is_full(self) noexcept nogil:
+        return self.would_be_full(0, 0)
+
+    cdef inline bint would_be_full(self, uint32_t count, size_t length) noexcept nogil:
+        """Return whether the batch would be full with `count` more records, which have `length` bytes."""
         cdef size_t most = <size_t> LINKED_BATCH_BYTES if self.keyed else <size_t> BATCH_BYTES
-        return self.builder.count >= self.max_messages or self.builder.length >= most
+        return self.builder.count + count >= self.max_messages or self.builder.length + length >= most
 
     cdef inline void place(self, IncomingMessage* message) noexcept nogil:
         """Give a message the offset and the time with which it would be stored.
@@ -70,14 +71,6 @@ cdef class PendingRecords:
             headers.data, headers.length, message.envelope.key, key_length, message.timestamp,
         )
 
-    cdef int add_id(self, IncomingMessage* message, const ByteBuffer* headers) except -1 nogil:
-        self.builder.attributes |= ATTRIBUTE_IDS
-        self.deduplication.add(
-            headers.data, headers.length, message.envelope.key, self.id_key_length(message), message.offset,
-            message.timestamp,
-        )
-        return 0
-
     cdef inline void pass_number(self, const IncomingMessage* message) noexcept nogil:
         """Record that this sequence number will never be stored, so that later messages do not wait for it."""
         cdef const ProducerNumber* numbered = &message.envelope.numbered
@@ -86,73 +79,59 @@ cdef class PendingRecords:
 
     # -- records
 
-    cdef inline int add(self, IncomingMessage* message, ByteBuffer* headers) except -1 nogil:
-        """Add a message, or all events of an append, to the batch and to the deduplication state."""
-        cdef Envelope* envelope = &message.envelope
-        cdef uint64_t producer = envelope.numbered.producer, place = number_place(&envelope.numbered)
+    cdef inline int add(
+        self, IncomingMessage* message, const ByteBuffer* headers, const record_fields* fields,
+    ) except -1 nogil:
+        """Add a message, or all events of an append. Its offset becomes that of its last record.
+
+        A single message from NATS has only `fields`, and is written straight into the batch, which saves a copy.
+        """
+        cdef uint32_t count = max(message.envelope.append.events, 1u)
+        cdef bint has_ids = message.has_new_id or (count > 1 and self.deduplication.window)
         cdef int64_t now = message.timestamp
         cdef JobDelay delay
-        cdef size_t start
-        if envelope.key_length < 0 and envelope.value == NULL:
-            envelope.value = b""  # without a key, a missing value is stored as empty, not as a tombstone
-        if envelope.append.events > 1:
-            self.add_earlier_events(message, headers)
-        start = self.builder.length
-        self.add_record(message, headers, producer, place)
-        if message.is_no_ack:
-            self.mark_as_no_ack(start)  # the last event stands for a whole append
         self.last_timestamp = now
+        if message.records == NULL:
+            self.add_fields(fields, message.is_no_ack, has_ids)
+        else:
+            self.add_records(message.records, message.records_length, count, has_ids)
+        message.offset += count - 1
         if headers.length:
             delay = find_delay(headers.data, headers.data + headers.length, MESSAGE_HEADERS_FIELD, now)
             # Delays are tracked to warn if retention may remove a job before it is due. Skip jobs that were published
             # to another stream on the same subject, because they depend on that stream's retention.
             if delay.delay and not message.is_for_another:
                 self.counts.delayed(delay, message.offset, now)
-        if producer:
-            self.deduplication.add_number(producer, place, message.offset, now)
-        if message.has_new_id:
-            self.add_id(message, headers)
-        return 0
-
-    cdef int add_earlier_events(self, IncomingMessage* message, ByteBuffer* headers) except -1 nogil:
-        """Add all events of an append but the last, which `message` describes again afterwards."""
-        cdef Envelope* envelope = &message.envelope
-        cdef ProtoField event
-        cdef const uint8_t* p = envelope.append.start
-        cdef uint32_t number
-        for number in range(envelope.append.events):
-            p = next_event(&envelope.append, p, &event)
-            if decode_event(&event, envelope, headers) < 0 or bytes_reserve(headers, 3) < 0:
-                return out_of_memory()
-            if number + 1 == envelope.append.events:
-                break
-            if self.deduplication.window and self.find_id(message, headers, 0) != NO_ID:
-                self.add_id(message, headers)
-            if self.keyed:
-                put_varint(headers, MESSAGE_CONTINUED_FIELD << 3)
-                put_byte(headers, True)
-            self.add_record(message, headers, 0, 0)
-            message.offset += 1
-        return 0
-
-    cdef inline int add_record(
-        self, IncomingMessage* message, const ByteBuffer* headers, uint64_t producer, uint64_t place,
-    ) except -1 nogil:
-        cdef Envelope* envelope = &message.envelope
-        return self.builder.add(
-            message.subject, message.subject_length, message.reply, message.reply_length,
-            envelope.key, envelope.key_length, envelope.value, envelope.value_length,
-            headers.data, headers.length,
-            message.timestamp, message.timestamp + envelope.ttl if envelope.ttl > 0 else 0, producer, place,
-        )
-
-    cdef inline int mark_as_no_ack(self, size_t start) except -1 nogil:
-        mark_no_ack(self.builder.buf + start)
-        self.has_no_ack = True
-        if self.on_no_ack is not None:
+        self.has_no_ack |= message.is_no_ack
+        if message.is_no_ack and self.on_no_ack is not None:
             with gil:
                 self.on_no_ack()
                 self.on_no_ack = None
+        return 0
+
+    cdef inline int add_fields(self, const record_fields* fields, bint is_no_ack, bint has_id) except -1 nogil:
+        cdef size_t start = self.builder.length
+        cdef int64_t now = self.last_timestamp
+        cdef const uint8_t* value = fields.value
+        if fields.key == NULL and value == NULL:
+            value = b""  # only a key can have a tombstone
+        self.builder.add(
+            fields.subject, fields.subject_len, fields.reply, fields.reply_len,
+            fields.key, -1 if fields.key == NULL else <Py_ssize_t> fields.key_len, value, fields.value_len,
+            fields.headers, fields.headers_len, now, now + fields.expiry if fields.expiry > 0 else 0,
+            fields.producer, fields.place,
+        )
+        if is_no_ack:
+            mark_no_ack(self.builder.buf + start)
+        if has_id or fields.producer:
+            self.deduplication.learn(self.builder, start, 1, self.first_offset, has_id)
+        return 0
+
+    cdef inline int add_records(self, const uint8_t* first, size_t size, uint32_t count, bint has_ids) except -1 nogil:
+        """Add unstamped records to the batch and to the deduplication state, with the time of the last message."""
+        cdef size_t start = self.builder.length
+        self.builder.add_unstamped(first, size, count, self.last_timestamp)
+        self.deduplication.learn(self.builder, start, count, self.first_offset, has_ids)
         return 0
 
     # -- the end of a batch

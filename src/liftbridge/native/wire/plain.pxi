@@ -1,22 +1,28 @@
 # Plain copies. If a stream has the setting `nats-plain`, NATS subscribers receive a message that was published through
 # gRPC as an ordinary NATS message, without an envelope.
 #
-# Such a message is sent twice. Its envelope goes to a private subject, which is a prefix for its partition followed by
-# the original subject (broker/partitions/nats/plain_subjects.py). Its value and headers go to the public subject,
-# with one more header:
+# A copy has the value and the headers of its message, and one more header:
 #
 #   Liftbridge-Copy-Of: <UUID of the stream>:<CRC-32C of the subject and the value>:2<tab>
 #
-# The stream drops its copies, because it stores their envelopes instead. Content does not identify a copy: NATS may map
-# it to another subject, and a subscriber may publish an equal message. The tab does. NATS forwards header bytes
-# unchanged, whereas client libraries strip the whitespace around a value. This needs no state, so it also holds for a
-# new leader and for a resent copy.
+# The stream drops its copies, because it has their messages. Content does not identify a copy: NATS may map it to
+# another subject, and a subscriber may publish an equal message. The tab does. NATS forwards header bytes unchanged,
+# whereas client libraries strip the whitespace around a value. This needs no state, so it also holds for a new leader
+# and for a resent copy.
 #
 # No server checks the checksum. It stays because subscribers see the header, and servers expect the tab after it.
 #
+# The copy of a stored message (copies.pxi) also has the numbers of its mark (copy_marks.pxi) in hexadecimal digits, by
+# which other streams recognize a repetition:
+#
+#   Liftbridge-Copy-Id: <producer id, 16 digits><offset, 16><offsets that may arrive again, 8>
+#
+# A message of `PublishToSubject` is sent twice instead. Besides its copy, its envelope goes to a private subject, which
+# is a prefix for its partition followed by the original subject (broker/partitions/nats/plain_subjects.py).
+#
 # A copy is published with this server's NATS login, so it leaves out the headers that could make NATS act for a client.
 #
-# Uses: bytes, nats_headers, ttl
+# Uses: bytes, nats_headers, ttl, envelope
 
 cdef extern from "string.h" nogil:
     void* memmem(const void* data, size_t length, const void* needle, size_t needle_length)
@@ -50,11 +56,6 @@ cdef class PlainNatsRoute:
     def __init__(self, bytes prefix not None, bytes stream_id not None):
         self.prefix = prefix
         self.mark = plain_copy_mark(stream_id)
-
-    cdef void put_prefix(self, ByteBuffer* b, size_t partition) noexcept:
-        put(b, PyBytes_AS_STRING(self.prefix), len(self.prefix))
-        put_decimal(b, partition)
-        put_byte(b, c".")
 
 
 cdef bint instructs_nats(const uint8_t* name, size_t length) noexcept nogil:
@@ -90,6 +91,7 @@ cdef const uint8_t* next_plain_header(const PlainMessage* message, const uint8_t
             bytes_equal(header.name, header.name_length, b"subject", 7)
             or bytes_equal(header.name, header.name_length, b"reply", 5)
             or bytes_equal(header.name, header.name_length, b"Liftbridge-Copy-Of", 18)
+            or bytes_equal(header.name, header.name_length, b"Liftbridge-Copy-Id", 18)
             or instructs_nats(header.name, header.name_length)
         ):
             return p
@@ -115,25 +117,36 @@ cdef Py_ssize_t plain_block_size(const PlainMessage* message, size_t marks_lengt
     return size
 
 
-cdef void plain_checksum(
-    uint8_t* digits, const uint8_t* subject, size_t subject_length, const uint8_t* value, size_t value_length,
-) noexcept nogil:
-    cdef uint32_t crc = crc32c_update(crc32c_update(0, subject, subject_length), value, value_length)
+cdef void put_hex(ByteBuffer* b, uint64_t value, int digits) noexcept nogil:
     cdef const char* alphabet = b"0123456789abcdef"
     cdef int i
-    for i in range(PLAIN_CHECKSUM):
-        digits[i] = alphabet[(crc >> (28 - 4 * i)) & 15]
+    for i in range(digits):
+        put_byte(b, alphabet[(value >> (4 * (digits - 1 - i))) & 15])
 
 
-cdef int put_plain(ByteBuffer* b, bytes subject, bytes marks, const PlainMessage* message, size_t block_size) except -1:
+cdef bint get_hex(const uint8_t* p, int digits, uint64_t* value) noexcept nogil:
+    cdef int i
+    for i in range(digits):
+        if not (c"0" <= p[i] <= c"9" or c"a" <= p[i] <= c"f"):
+            return False
+        value[0] = value[0] << 4 | (p[i] - c"0" if p[i] <= c"9" else p[i] - c"a" + 10)
+    return True
+
+
+cdef int put_plain(
+    ByteBuffer* b, bytes subject, bytes marks, const PlainMessage* message, size_t block_size,
+    const ProducerNumber* numbered=NULL,
+) except -1:
     cdef NatsHeader header
-    cdef uint8_t checksum[PLAIN_CHECKSUM]
+    cdef uint32_t checksum
     cdef const uint8_t* name = <const uint8_t*> PyBytes_AS_STRING(subject)
     cdef const uint8_t* p = next_plain_header(message, message.fields, &header)
     cdef size_t i
+    if numbered != NULL:
+        block_size += PLAIN_ID
     if bytes_reserve(b, len(subject) + block_size + message.value_length + 64) < 0:
         raise MemoryError
-    plain_checksum(checksum, name, len(subject), message.value, message.value_length)
+    checksum = crc32c_update(crc32c_update(0, name, len(subject)), message.value, message.value_length)
     put(b, b"HPUB ", 5)
     put(b, name, len(subject))
     put_byte(b, c' ')
@@ -147,9 +160,14 @@ cdef int put_plain(ByteBuffer* b, bytes subject, bytes marks, const PlainMessage
         put(b, b": ", 2)
         put(b, header.value, header.value_length)
         p = next_plain_header(message, p, &header)
+    if numbered != NULL:
+        put(b, b"\r\nLiftbridge-Copy-Id: ", PLAIN_MARK_NAME)
+        put_hex(b, numbered.producer, 16)
+        put_hex(b, numbered.number, 16)
+        put_hex(b, numbered.unacked, 8)
     for i in range(<size_t> len(marks) // PLAIN_MARK):
         put(b, PyBytes_AS_STRING(marks) + i * PLAIN_MARK, PLAIN_MARK)
-        put(b, checksum, PLAIN_CHECKSUM)
+        put_hex(b, checksum, PLAIN_CHECKSUM)
         put(b, b":2\t", PLAIN_SUFFIX)
     put(b, b"\r\n\r\n", 4)
     put(b, message.value, message.value_length)
@@ -174,6 +192,20 @@ cdef bint is_any_plain_copy(const uint8_t* block, size_t block_size) noexcept no
         return False
     mark = <const uint8_t*> memmem(block, block_size, name, PLAIN_MARK_NAME)
     return mark != NULL and block + block_size - mark >= PLAIN_MARK and is_plain_copy(mark, block, block_size)
+
+
+cdef void number_plain_copy(const uint8_t* block, size_t block_size, ProducerNumber* numbered) noexcept nogil:
+    cdef const char* name = b"\r\nLiftbridge-Copy-Id: "
+    cdef const uint8_t* p
+    cdef uint64_t producer = 0, number = 0, unacked = 0
+    if not is_any_plain_copy(block, block_size):
+        return
+    p = <const uint8_t*> memmem(block, block_size, name, PLAIN_MARK_NAME)
+    if p == NULL or block + block_size - p < PLAIN_ID:
+        return
+    p += PLAIN_MARK_NAME
+    if get_hex(p, 16, &producer) and get_hex(p + 16, 16, &number) and get_hex(p + 32, 8, &unacked):
+        numbered[0] = ProducerNumber(producer, number, <uint32_t> unacked, 0)
 
 
 cdef bint has_added_header(const uint8_t* p, const uint8_t* end) noexcept nogil:

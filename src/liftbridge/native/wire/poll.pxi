@@ -77,7 +77,7 @@ cdef class SocketPollerBase:
     cdef public bint syncing  # whether an fsync is in progress, which takes longer than a response from NATS
     cdef public bint may_spin  # whether the loop may busy-wait
     cdef readonly uint64_t spins  # how many times the loop has busy-waited
-    cdef bint direct  # whether a publish has bypassed NATS (direct.pxi) since the last spin that timed out
+    cdef bint direct  # whether a publish has taken a lane to a leader here since the last spin that timed out
     cdef WaitBackoff for_requests, for_syncs, for_sleeps
 
     def __cinit__(self):

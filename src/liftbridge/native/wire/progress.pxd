@@ -64,6 +64,7 @@ cdef class ReplicaLogBase:
     cdef public PartitionRecord metadata
     cdef public ReplicaRole role
     cdef public int64_t high_watermark
+    cdef public object on_commit
     cdef public double active_at
     cdef FirstAndLastEventTime _received
     cdef readonly TrafficMeter stored, sent

@@ -192,6 +192,9 @@ cdef class ReplicaLogBase:
         if high_watermark > self.high_watermark:
             self.high_watermark = high_watermark
             self.waiters.committed()
+            if (on_commit := self.on_commit) is not None:
+                self.on_commit = None
+                on_commit()
         return 0
 
     def request_sync(self, LogBase log) -> None:
@@ -218,6 +221,10 @@ cdef class ReplicaLogBase:
 
     def send_refusals(self, sink):
         """Send the negative acks of a sink."""
+        raise NotImplementedError
+
+    def send_acks(self, commands):
+        """Send encoded acks to NATS publishers."""
         raise NotImplementedError
 
     def contain(self, task, error):

@@ -44,6 +44,10 @@ cdef class PublishCall(InlineRequestHandler):
         self.unusable = {}
         self.table_version = table.version
 
+    def __dealloc__(self):
+        bytes_free(&self.headers)
+        bytes_free(&self.messages)
+
     @property
     def published(self) -> bool:
         """Whether this call has sent or stored at least one message."""
@@ -54,15 +58,14 @@ cdef class PublishCall(InlineRequestHandler):
         """The name of the stream to which this call has last published."""
         return self.sent.name.decode()
 
-    def use_subject(self, bytes subject, plain_recorders=(), str paced_as="") -> None:
+    def use_subject(self, bytes subject, plain_recorders=()) -> None:
         """Publish to a subject instead of a stream. The first ack of any stream is the response, even a negative one.
 
         `plain_recorders` lists (`PlainNatsRoute`, partition id) for each partition that stores this subject and whose
-        stream has the setting `nats-plain`. `paced_as` is the name of any stream that records the subject.
+        stream has the setting `nats-plain`.
         """
         cdef StreamRoute route = StreamRoute(b"", subject, 1, False)
         cdef PlainNatsRoute plain
-        route.paced_as = paced_as
         route.acked = True  # with this flag, a publish that NATS refuses is reported as possibly stored
         if plain_recorders:
             marks = {}
@@ -117,22 +120,20 @@ cdef class PublishCall(InlineRequestHandler):
         to wait."""
         cdef DecodedRequest request
         cdef const uint8_t* p = <const uint8_t*> PyBytes_AS_STRING(data)
-        if not self.upstream.has_room() or decode_alone(self.kind, p, len(data), &request) < 0:
-            return False
-        if not self.begin_request(len(data) + MESSAGE_COST):
+        if self.decode(p, len(data), &request) < 0 or not self.admit_request(len(data) + MESSAGE_COST):
             return False
         try:
             return not self.publish(&request, self.find(&request))
         finally:
+            if self.turn:  # the call that waits instead takes the same turn, or a paused partition would be skipped
+                self.last_stream.route.turns -= 1
+                self.turn = 0
             self.wait = None
             self.flush()
 
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1:
-        cdef size_t taken
         cdef const char* problem = NULL
-        if not self.upstream.has_room():
-            return 0
-        taken = self.take(data, size, &problem)
+        cdef size_t taken = self.take(data, size, &problem)
         if self.responses.answers.length:
             self.responses.send_answers()
         return taken
@@ -142,7 +143,7 @@ cdef class PublishCall(InlineRequestHandler):
         cdef const uint8_t* p = data
         cdef const uint8_t* end = data + size
         cdef size_t length
-        cdef Py_ssize_t count = 1, total = 0
+        cdef Py_ssize_t count, total = 0
         cdef DecodedRequest request
         cdef bint has_begun = self.wait is not None and self.end_wait()
         try:
@@ -151,16 +152,14 @@ cdef class PublishCall(InlineRequestHandler):
                 if end - p < GRPC_PREFIX or p[0] != 0 or <size_t> (end - p) < GRPC_PREFIX + length:
                     problem[0] = "a gRPC message is compressed or cut off"
                     break
-                if self.kind == BATCH_CALL:
-                    if (count := decode_batch(p + GRPC_PREFIX, p + GRPC_PREFIX + length, &request)) < 0:
-                        problem[0] = "not a PublishBatchRequest"
-                        break
-                elif decode_alone(self.kind, p + GRPC_PREFIX, length, &request) < 0:
-                    problem[0] = "not a PublishRequest"
+                if (count := self.decode(p + GRPC_PREFIX, length, &request)) < 0:
+                    problem[0] = b"not a PublishRequest"
+                    if self.kind == BATCH_CALL:
+                        problem[0] = b"not a PublishBatchRequest"
                     break
                 if has_begun:  # other calls have published while it waited
                     self.routing.lanes.shares.request += 1
-                elif not self.begin_request(length + min(count, MAX_BATCH_MESSAGES) * MESSAGE_COST):
+                elif not self.admit_request(length + min(count, MAX_BATCH_MESSAGES) * MESSAGE_COST):
                     self.stop(CallBacklog())
                 if self.wait is None and self.kind == BATCH_CALL:
                     self.publish_batch(&request, count)
@@ -169,7 +168,7 @@ cdef class PublishCall(InlineRequestHandler):
                 if self.wait is not None:
                     self.wait.stream = request.stream[:request.stream_length].decode()
                     self.wait.partition = request.partition
-                    self.wait.correlation_id = request.correlation[:request.correlation_length].decode()
+                    self.wait.correlation_id = request.message.correlation[:request.message.correlation_length].decode()
                     break
                 self.failure = None
                 has_begun = False
@@ -179,8 +178,19 @@ cdef class PublishCall(InlineRequestHandler):
             self.flush()
         return p - data
 
+    cdef Py_ssize_t decode(self, const uint8_t* p, size_t length, DecodedRequest* request) except -2:
+        """Decode and check a request, and return the number of its messages, or -1 if it is invalid."""
+        begin_request(p, p + length, &self.headers, request)
+        if self.kind == BATCH_CALL:
+            return decode_batch(request, &self.messages)
+        if not decode_request(request, self.kind == APPEND_CALL):
+            return -1
+        if not is_unary(self.kind):
+            request.inbox_length = 0
+        return 1
+
     cdef bint end_wait(self) except -1:
-        """Take over the result of `wait`, and return whether its request had passed `begin_request`."""
+        """Take over the result of `wait`, and return whether its request had passed `admit_request`."""
         cdef PublishWait wait = self.wait
         self.wait = None
         if isinstance(wait, CallBacklog):
@@ -194,7 +204,7 @@ cdef class PublishCall(InlineRequestHandler):
             self.skips_windows = self.credit >= 0
         return True
 
-    cdef bint begin_request(self, int64_t cost) noexcept:
+    cdef bint admit_request(self, int64_t cost) noexcept:
         """Return False if the call has a backlog."""
         if self.responses.has_backlog():
             return False
@@ -206,6 +216,8 @@ cdef class PublishCall(InlineRequestHandler):
 
     cdef int flush(self) except -1:
         self.credit = 0
+        bytes_clear(&self.headers)
+        bytes_clear(&self.messages)
         if self.meter is not None:
             self.meter.end_batch()
         if self.counter is not None:
@@ -219,7 +231,6 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int publish_batch(self, DecodedRequest* common, size_t count) except -1:
         """Run `publish` for the remaining messages of a batch. If one has to wait, `common` gets its partition."""
         cdef DecodedRequest request
-        cdef const uint8_t* p = common.start
         cdef CallStream stream = self.find(common)
         cdef PendingBatch batch = self.responses.batch
         cdef uint32_t index
@@ -229,10 +240,8 @@ cdef class PublishCall(InlineRequestHandler):
             self.responses.begin_batch(common, count)
             batch = self.responses.batch
         assert count == batch.count, "a request that had to wait must be submitted again"
-        for index in range(count):
-            p = next_message(common, p, index, &request)
-            if index < batch.submitted:
-                continue
+        for index in range(batch.submitted, count):
+            take_message(common, &self.messages, index, &request)
             if self.publish(&request, stream):
                 common.partition = request.partition
                 return True
@@ -244,7 +253,7 @@ cdef class PublishCall(InlineRequestHandler):
 
     # -- the steps
 
-    cdef int publish(self, DecodedRequest* request, CallStream stream) except -1:
+    cdef inline int publish(self, DecodedRequest* request, CallStream stream) except -1:
         """Publish a request, or answer it with an error. If neither is possible yet, set `wait` and return True.
 
         `stream` is the result of `find`. `publish_valid` and the methods that stop or refuse return the same.
@@ -257,14 +266,14 @@ cdef class PublishCall(InlineRequestHandler):
             self.denied += 1
             return self.refuse(request, self.denial, False)
         route = stream.route
-        if not is_unary(self.kind):
-            request.inbox_length = 0
         if numbering_of(request) == NUMBERED_PER_STREAM:
             if (error := check_stream_number(request, route)) is not None:
                 return self.refuse_if_current(request, None, error)
             if not self.routing.place_numbered(request, route):
                 unplaced = ProducerUnplaced(self.routing, route, request.numbered.producer)
                 return self.stop_or_fail(request, unplaced, is_placed=False)
+        elif request.partition == PARTITION_SPREAD:
+            self.spread_unnumbered(request, route)
         if route.internal and not self.is_internal:
             return self.refuse_if_current(request, None, ONLY_SERVERS)
         if (error := check_request(request, self.kind == APPEND_CALL, route, self.table)) is not None:
@@ -272,13 +281,19 @@ cdef class PublishCall(InlineRequestHandler):
         if request.inbox_length and not self.passed & ACK_INBOX_CHECK:
             lane = self.routing.lanes.lane_of(route, request.partition)
             return self.stop(AckInboxUnchecked(goes_through_nats(request, lane)))
-        if self.upstream.is_open:
-            return self.publish_valid(request, stream)
-        if self.upstream.closed_reason is None:
-            return self.refuse(request, NO_NATS)
-        return self.refuse(request, encode_error(ERROR_INTERNAL, b"PUBLISH_AGAIN", self.upstream.closed_reason))
+        return self.publish_valid(request, stream)
 
-    cdef int publish_valid(self, DecodedRequest* request, CallStream stream) except -1:
+    cdef void spread_unnumbered(self, DecodedRequest* request, StreamRoute route) noexcept:
+        """Rotate over the partitions. A message keeps its turn while it waits, because it waits for that partition."""
+        if request.message.key_length:
+            request.partition = PARTITION_BY_KEY
+            return
+        if not self.turn:
+            route.turns += 1
+            self.turn = route.turns
+        choose_in_turn(request, self.turn - 1, route.partitions)
+
+    cdef inline int publish_valid(self, DecodedRequest* request, CallStream stream) except -1:
         """Send a valid message, unless it is too large, follows a failed one, or has to wait."""
         cdef StreamRoute route = stream.route
         cdef PublishLane lane = self.routing.lanes.lane_of(route, request.partition)
@@ -286,7 +301,15 @@ cdef class PublishCall(InlineRequestHandler):
         cdef bint via_nats = goes_through_nats(request, lane)
         cdef EnvelopeLayout layout
         cdef PublishWait wait
-        self.routing.measure(request, stream, lane, is_awaited, &layout)
+        if not via_nats:
+            measure_copy(request, route, len(lane.subject), &layout)
+        elif self.upstream.is_open:
+            self.nats = self.nats or NatsSender(self.responses, self.upstream)
+            self.nats.measure(request, stream, lane, is_awaited, &layout)
+        elif self.upstream.closed_reason is None:
+            return self.refuse(request, NO_NATS)
+        else:
+            return self.refuse(request, encode_error(ERROR_INTERNAL, b"PUBLISH_AGAIN", self.upstream.closed_reason))
         if not self.fits_nats(&layout):
             return self.refuse_unfit(request, stream, &layout)
         if self.responses.failures is not None:
@@ -303,7 +326,7 @@ cdef class PublishCall(InlineRequestHandler):
         if via_nats:
             self.nats.send(request, lane, &layout, is_awaited)
         else:
-            self.routing.send(request, lane, &layout, is_awaited)
+            self.routing.send(request, stream, lane, is_awaited)
         return False
 
     cdef inline bint fits_nats(self, const EnvelopeLayout* layout) noexcept:
@@ -331,12 +354,11 @@ cdef class PublishCall(InlineRequestHandler):
             return WindowFull(lane, lane.share_for(is_awaited, request.policy), self.request_cost)
         return None
 
-    cdef inline PublishWait wait_for_nats(self, PublishLane lane):
-        """Return why a message cannot go through NATS yet, or None if it can. In that case, `nats` is set."""
-        if not self.passed & LANE_CHECK and (overtaken := self.overtaken_parts(lane)):
+    cdef PublishWait wait_for_nats(self, PublishLane lane):
+        """Return why a message cannot go through NATS yet, or None if it can."""
+        if not self.passed & LANE_CHECK and (overtaken := lane.last_unordered_part(self.responses)) is not None:
             return LaneNotEmpty(overtaken)
-        self.nats = self.nats or NatsSender(self.responses, self.table.copies, self.upstream)
-        return NatsBacklog(lane.route.paced_as) if self.nats.is_behind(lane.route) else None
+        return None if self.upstream.has_room() else NatsBacklog()
 
     cdef inline bint charge_quota(self, const DecodedRequest* request, StreamRoute route) except -1:
         """Charge a message to the quotas of the call. Returns False if it has to wait for them."""
@@ -348,17 +370,10 @@ cdef class PublishCall(InlineRequestHandler):
             self.counter.add(route.stream_id, max(request.append.events, 1u), request.size)
         self.passed &= ~LANE_CHECK
         self.sent = route
+        self.turn = 0
         if not is_awaited and self.responses.batch is not None:
             self.responses.batch.unanswered -= 1
         return 0
-
-    cdef list overtaken_parts(self, PublishLane lane):
-        """Return the parts that a message has to wait for before it goes through NATS."""
-        cdef list parts = [lane.last_unordered_part(self.responses)]
-        for route, partition in lane.twins or ():
-            if (twin := (<StreamRoute> route).lanes.get(partition)) is not None:
-                parts.append((<PublishLane> twin).last_unordered_part(self.responses))
-        return [part for part in parts if part is not None]
 
     cdef int stop(self, PublishWait wait) except -1:
         self.wait = wait
@@ -385,6 +400,7 @@ cdef class PublishCall(InlineRequestHandler):
         """Unless the request `is_placed` in a partition, a temporary error stops its whole stream in this call."""
         if self.meter is not None:
             self.meter.paid = 0
+        self.turn = 0
         self.responses.refuse(request, error, is_placed)
         return False
 

@@ -1,6 +1,9 @@
 cdef enum:
     # At this size and above, a system call is cheaper than a copy into the send buffer.
     DIRECT_WRITE_BYTES = 32768
+    # A send buffer of this size is flushed before the read cycle ends. A burst of commits would otherwise fill it, and
+    # leave the rest to the readers' tasks.
+    EARLY_FLUSH_BYTES = 131072
 
 
 cdef class ReadCycle:

@@ -59,6 +59,7 @@ cdef tuple decode_error(bytes error):
     cdef ProtoField field
     cdef int code = ERROR_UNKNOWN
     cdef bytes reason = b"", text = b""
+    field.value = 0
     while p < end and (p := get_field(p, end, &field)) != NULL:
         if field.number == PUBLISH_ASYNC_ERROR_CODE_FIELD and field.wire == 0:
             code = <int> field.value

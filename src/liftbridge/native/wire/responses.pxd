@@ -16,9 +16,10 @@ cdef class CallResponses(PartOwner):
     cdef public ConnectionFlowControl flow  # the budget of a streaming call; None for a unary one
     cdef int64_t charged  # the bytes that `flow` counts for this call
     cdef public bint awaited
-    cdef bint has_own_inbox  # whether the client of a unary call has chosen the inbox
     cdef ByteBuffer answers
-    cdef UnackedMessages unacked
+    cdef readonly size_t outstanding  # how many messages wait for an ack
+    cdef uint64_t next_number  # of the next one
+    cdef dict in_nats  # by number, the part and the index of each one that has gone through NATS
     cdef dict streams  # by name
     cdef list numbered_streams
     cdef set pending_batches  # those without a response
@@ -41,9 +42,13 @@ cdef class CallResponses(PartOwner):
     cdef int refuse(self, const DecodedRequest* request, bytes error, bint is_placed) except -1
     # Return the error of an earlier message that a request must not overtake, or None.
     cdef bytes earlier_failure(self, bytes name, int64_t partition)
-    # Answer an unacked message with a serialized Ack or PublishAsyncError.
-    cdef int acknowledge(self, uint64_t number, const uint8_t* ack, size_t length, MessageOutcome outcome) except -1
-    cdef int fail(self, uint64_t number, bytes error) except -1
+    # Wait for the answer to a request, or to the next message of `batch`, which has become `message`.
+    cdef inline void expect(self, SentMessage* message, bint by_key) noexcept
+    # Answer a message that waits with a serialized Ack or PublishAsyncError.
+    cdef inline int acknowledge(
+        self, Part part, SentMessage* message, const uint8_t* ack, size_t length, const OutcomeRange* outcome,
+    ) except -1
+    cdef int fail(self, Part part, SentMessage* message, bytes error) except -1
     # Report the refusal of a message that expects no ack.
     cdef int report(self, const uint8_t* correlation, size_t length, bytes error) except -1
     # Send the pending responses inline if possible, otherwise notify the owner.
@@ -52,9 +57,10 @@ cdef class CallResponses(PartOwner):
 
     # Internal to this part:
     cdef inline int64_t memory(self) noexcept
-    cdef int fail_entry(self, Part part, const PartEntry* entry, bytes error) except -1
+    cdef int fail_or_report(self, Part part, SentMessage* message, bytes error) except -1
+    cdef int put_response(self, Part part, SentMessage* message, const uint8_t* ack, size_t length) except -1
     cdef bint keep_order(self, bytes name, int partition, int numbering, PendingBatch batch, bytes error) except -1
     cdef int end_soon(self, bytes error) except -1
-    cdef int remove(self, uint64_t number) except -1
+    cdef inline int remove(self, Part part, SentMessage* message) except -1
     cdef int put_error(self, const uint8_t* correlation, size_t length, bytes error) except -1
     cdef int answer_if_complete(self, PendingBatch batch) except -1

@@ -6,14 +6,12 @@
 # - Each request gets exactly one response, unless the call ends with `end_cause`.
 # - No message overtakes one that has failed for a temporary reason; `keep_order` has the rules.
 #
-# Uses: bytes, grpc, envelope, reasons, request, read_cycle, http2, stream, parts, batches, unacked, routes, outgoing,
-# lanes
+# Uses: bytes, grpc, envelope, reasons, request, read_cycle, http2, stream, parts, batches, routes, outgoing, lanes
 
 cdef enum:
-    # A streaming call is not read while it exceeds one of these three.
+    # A streaming call is not read while it exceeds one of these two.
     OUTSTANDING_LIMIT = 65536
     ANSWER_BYTES_LIMIT = 4194304
-    MAX_MESSAGES_AFTER_UNACKED = 1048576  # `UnackedMessages` remembers them until the oldest is answered
     PENDING_BATCH_BYTES = 640  # an estimate of its memory, without the correlation id
     MIN_BACKLOG_BYTES = 65536  # what a call may hold while the server is short of memory for requests
     ACK_OVERHEAD = 128  # space for the tags, lengths and numbers of an Ack
@@ -36,18 +34,13 @@ cdef class CallResponses(PartOwner):
         self.owner = owner
         self.kind = kind
         self.inbox = inbox
-        self.unacked = UnackedMessages()
+        self.in_nats = {}
         self.streams = {}
         self.numbered_streams = []
         self.pending_batches = set() if kind == BATCH_CALL else None
 
     def __dealloc__(self):
         bytes_free(&self.answers)
-
-    @property
-    def outstanding(self) -> int:
-        """The number of messages that wait for an ack."""
-        return self.unacked.waiting
 
     @property
     def is_settled(self) -> bool:
@@ -88,7 +81,8 @@ cdef class CallResponses(PartOwner):
             is_stalled = part.lane.is_preparing or part.lane.is_held or part.lane in part.lane.table.stalled
             if part.state == IN_NATS or (part.header.is_awaited and is_stalled and part.state not in (SENT, RESENT)):
                 part.finish()
-        self.unacked.forget()
+        self.outstanding = 0
+        self.in_nats.clear()
         return 0
 
     # -- memory
@@ -97,10 +91,7 @@ cdef class CallResponses(PartOwner):
         """Return whether the next request has to wait for acks, or until the client reads its responses."""
         cdef int64_t size = self.memory()
         cdef RequestBudgetBase account
-        if (
-            self.unacked.waiting > OUTSTANDING_LIMIT or self.answers.length > ANSWER_BYTES_LIMIT
-            or self.unacked.count - self.unacked.head > MAX_MESSAGES_AFTER_UNACKED
-        ):
+        if self.outstanding > OUTSTANDING_LIMIT or self.answers.length > ANSWER_BYTES_LIMIT:
             return True
         if self.flow is None or size + self.inflight_cost <= MIN_BACKLOG_BYTES:
             return False
@@ -110,10 +101,7 @@ cdef class CallResponses(PartOwner):
         return account.held - self.charged + size + account.extra_window > account.max_held // 2
 
     cdef inline int64_t memory(self) noexcept:
-        return (
-            self.unacked.count * sizeof(SentMessage) + self.unacked.correlations.length + self.batch_bytes
-            + self.answers.length
-        )
+        return self.outstanding * sizeof(SentMessage) + self.batch_bytes + self.answers.length
 
     cdef void update_charge(self) noexcept:
         cdef int64_t size = 0 if self.is_closed else self.memory()
@@ -124,7 +112,7 @@ cdef class CallResponses(PartOwner):
     # -- requests
 
     cdef int begin_batch(self, const DecodedRequest* common, size_t count) except -1:
-        self.batch = PendingBatch(common.correlation[:common.correlation_length], count)
+        self.batch = PendingBatch(common.message.correlation[:common.message.correlation_length], count)
         self.batch.silent = common.policy == POLICY_NONE
         self.batch.is_numbered_per_stream = numbering_of(common) == NUMBERED_PER_STREAM
         self.pending_batches.add(self.batch)
@@ -135,6 +123,17 @@ cdef class CallResponses(PartOwner):
         cdef PendingBatch batch = self.batch
         self.batch = None
         return self.answer_if_complete(batch)
+
+    cdef inline void expect(self, SentMessage* message, bint by_key) noexcept:
+        message.waits = True
+        message.by_key = by_key
+        message.number = self.next_number
+        message.batch = NULL
+        if self.batch is not None:
+            message.batch = <void*> self.batch
+            message.index = self.batch.submitted
+        self.next_number += 1
+        self.outstanding += 1
 
     def end_requests(self, str cause) -> None:
         """Refuse the rest of a batch that has had to wait, because it will not be submitted again."""
@@ -165,7 +164,7 @@ cdef class CallResponses(PartOwner):
             self.end_soon(error)
         if self.batch is not None:
             return self.batch.refuse(self.batch.submitted, error)
-        return self.put_error(request.correlation, request.correlation_length, error) if is_answered else 0
+        return is_answered and self.put_error(request.message.correlation, request.message.correlation_length, error)
 
     cdef bint keep_order(self, bytes name, int partition, int numbering, PendingBatch batch, bytes error) except -1:
         """Keep later messages from overtaking one that has failed, and return whether that one gets a response.
@@ -207,22 +206,26 @@ cdef class CallResponses(PartOwner):
 
     # -- results
 
-    cdef bytes on_result(self, Part part, const ResultHeader* result, const MessageOutcome* outcomes, errors):
-        cdef const PartEntry* entry = part.first_entry()
-        cdef SentMessage* message
+    cdef bytes on_result(self, Part part, const ResultHeader* result, const OutcomeRange* outcomes, errors):
+        cdef SentMessage* message = part.message(0)
+        cdef OutcomeRange outcome
         cdef ByteBuffer ack
         cdef uint32_t index
         bytes_init(&ack)
         try:
-            for index in range(result.count):
-                if outcomes[index].error:
-                    self.fail_entry(part, entry, part.qualify(errors[outcomes[index].error - 1]))
-                elif (message := self.unacked.find(entry.message)) != NULL:
-                    ack.length = 0
-                    if message.batch == NULL or (<PendingBatch> message.batch).needs_ack():
-                        put_ack(&ack, part, entry.message, self.unacked, &outcomes[index], result.commit_time)
-                    self.acknowledge(entry.message, ack.data, ack.length, outcomes[index])
-                entry = next_entry(entry)
+            for index in range(0 if self.is_closed else result.ranges):
+                outcome = outcomes[index]
+                error = part.qualify(errors[outcome.error - 1]) if outcome.error else None
+                for _ in range(outcome.count):
+                    if outcome.error:
+                        self.fail_or_report(part, message, error)
+                    elif message.waits:
+                        ack.length = 0
+                        if message.batch == NULL or (<PendingBatch> message.batch).needs_ack():
+                            put_ack(&ack, part, message, &outcome, result.commit_time)
+                        self.acknowledge(part, message, ack.data, ack.length, &outcome)
+                    outcome.offset += 1
+                    message += 1
         finally:
             bytes_free(&ack)
         if result.errors and part.header.numbering != NUMBERED_PER_PARTITION:
@@ -232,20 +235,17 @@ cdef class CallResponses(PartOwner):
         return None
 
     cdef int on_failure(self, Part part, bytes error) except -1:
-        cdef const PartEntry* entry = part.first_entry()
-        for _ in range(part.header.count):
-            self.fail_entry(part, entry, error)
-            entry = next_entry(entry)
+        cdef uint32_t index
+        for index in range(0 if self.is_closed else part.header.count):
+            self.fail_or_report(part, part.message(index), error)
         return 0
 
-    cdef int fail_entry(self, Part part, const PartEntry* entry, bytes error) except -1:
-        cdef DecodedRequest request
-        if self.unacked.find(entry.message) != NULL:
-            return self.fail(entry.message, error)
-        if part.header.is_awaited or not entry.size or is_unary(self.kind) or self.is_closed:
+    cdef int fail_or_report(self, Part part, SentMessage* message, bytes error) except -1:
+        if message.waits:
+            return self.fail(part, message, error)
+        if part.header.is_awaited or is_unary(self.kind):
             return 0
-        decode_alone(self.kind, <const uint8_t*> (entry + 1), entry.length, &request)
-        return self.report(request.correlation, request.correlation_length, error)
+        return self.report(correlation_of(part, message), message.correlation_length, error)
 
     cdef int on_finished(self) except -1:
         if not self.is_closed and (self.answers.length or self.awaited):
@@ -253,15 +253,20 @@ cdef class CallResponses(PartOwner):
         self.update_charge()
         return 0
 
-    cdef int acknowledge(self, uint64_t number, const uint8_t* ack, size_t length, MessageOutcome outcome) except -1:
-        cdef SentMessage* message = self.unacked.find(number)
+    cdef inline int acknowledge(
+        self, Part part, SentMessage* message, const uint8_t* ack, size_t length, const OutcomeRange* outcome,
+    ) except -1:
+        if message.batch == NULL:
+            self.put_response(part, message, ack, length)
+        else:
+            (<PendingBatch> message.batch).acknowledge(message.index, ack, length, outcome)
+        return self.remove(part, message)
+
+    cdef int put_response(self, Part part, SentMessage* message, const uint8_t* ack, size_t length) except -1:
         cdef ByteBuffer* b = &self.answers
         # A unary response has the correlation id only inside the ack.
-        cdef size_t size, correlation_length = 0 if is_unary(self.kind) else message.length
-        cdef uint64_t chosen = (<Part> message.part).header.partition if message.by_key else 0
-        if message.batch != NULL:
-            (<PendingBatch> message.batch).acknowledge(message.index, ack, length, &outcome)
-            return self.remove(number)
+        cdef size_t size, correlation_length = 0 if is_unary(self.kind) else message.correlation_length
+        cdef uint64_t chosen = part.header.partition if message.by_key else 0
         if self.ending is not None:
             self.owner.end_soon()
         size = 1 + varint_size(length) + length + field_size(correlation_length)
@@ -273,15 +278,13 @@ cdef class CallResponses(PartOwner):
         put_byte(b, (PUBLISH_RESPONSE_ACK_FIELD << 3) | 2)
         put_varint(b, length)
         put(b, ack, length)
-        put_field(b, PUBLISH_RESPONSE_CORRELATION_ID_FIELD, self.unacked.correlation(message), correlation_length)
+        put_field(b, PUBLISH_RESPONSE_CORRELATION_ID_FIELD, correlation_of(part, message), correlation_length)
         if chosen:
             put_varint(b, PUBLISH_RESPONSE_PARTITION_FIELD << 3)
             put_varint(b, chosen)
-        return self.remove(number)
+        return 0
 
-    cdef int fail(self, uint64_t number, bytes error) except -1:
-        cdef SentMessage* message = self.unacked.find(number)
-        cdef Part part = <Part> message.part
+    cdef int fail(self, Part part, SentMessage* message, bytes error) except -1:
         cdef PendingBatch batch = None if message.batch == NULL else <PendingBatch> message.batch
         cdef bint is_answered = self.keep_order(
             part.lane.route.name, part.lane.partition, part.header.numbering, batch, error,
@@ -289,17 +292,16 @@ cdef class CallResponses(PartOwner):
         if batch is not None:
             batch.refuse(message.index, error)
         elif is_answered:
-            self.put_error(self.unacked.correlation(message), message.length, error)
-        return self.remove(number)
+            self.put_error(correlation_of(part, message), message.correlation_length, error)
+        return self.remove(part, message)
 
-    cdef int remove(self, uint64_t number) except -1:
-        cdef SentMessage* message = self.unacked.find(number)
-        cdef Part part = <Part> message.part
-        cdef PendingBatch batch = None if message.batch == NULL else <PendingBatch> message.batch
-        self.unacked.take(number)
-        if batch is not None:
-            self.answer_if_complete(batch)
+    cdef inline int remove(self, Part part, SentMessage* message) except -1:
+        message.waits = False
+        self.outstanding -= 1
+        if message.batch != NULL and not (<PendingBatch> message.batch).unanswered:
+            self.answer_if_complete(<PendingBatch> message.batch)
         if part.state == IN_NATS:
+            del self.in_nats[message.number]
             part.unacked -= 1
             if not part.unacked:
                 part.finish()
@@ -360,29 +362,31 @@ cdef class CallResponses(PartOwner):
 cdef inline int numbering_of(const DecodedRequest* request) noexcept:
     if not request.numbered.producer:
         return UNNUMBERED
-    is_by_key = request.key_partitions or request.partition == PARTITION_BY_KEY
+    is_by_key = request.key_partitions or request.partition in (PARTITION_BY_KEY, PARTITION_SPREAD)
     return NUMBERED_PER_STREAM if is_by_key else NUMBERED_PER_PARTITION
 
 
+cdef inline const uint8_t* correlation_of(Part part, const SentMessage* message) noexcept:
+    return part.correlations.data + message.correlation if message.correlation_length else NULL
+
+
 cdef int put_ack(
-    ByteBuffer* b, Part part, uint64_t number, UnackedMessages unacked, const MessageOutcome* outcome,
-    int64_t commit_time,
+    ByteBuffer* b, Part part, const SentMessage* message, const OutcomeRange* outcome, int64_t commit_time,
 ) except -1:
     """Append the Ack that the leader would have sent through NATS."""
-    cdef SentMessage* message = unacked.find(number)
     cdef StreamRoute route = part.lane.route
     cdef bytes subject = part.lane.subject
-    cdef size_t most = len(route.name) + 2 * len(subject) + part.header.inbox_length + message.length
+    cdef size_t most = len(route.name) + 2 * len(subject) + len(part.inbox) + message.correlation_length
     if bytes_reserve(b, most + ACK_OVERHEAD) < 0:
         raise MemoryError
     put_field(b, ACK_STREAM_FIELD, route.name, len(route.name))
     put_field(b, ACK_PARTITION_SUBJECT_FIELD, route.subject, len(route.subject))
     put_field(b, ACK_MSG_SUBJECT_FIELD, subject, len(subject))
     put_number(b, ACK_OFFSET_FIELD, outcome.offset)
-    if (<CallResponses> part.owner).has_own_inbox:
-        number = NO_NUMBER
-    put_inbox(b, ACK_ACK_INBOX_FIELD, part.body.data, part.header.inbox_length, number)
-    put_field(b, ACK_CORRELATION_ID_FIELD, unacked.correlation(message), message.length)
+    put_inbox(
+        b, ACK_ACK_INBOX_FIELD, part.inbox, len(part.inbox), NO_NUMBER if part.header.inbox_length else message.number,
+    )
+    put_field(b, ACK_CORRELATION_ID_FIELD, correlation_of(part, message), message.correlation_length)
     put_number(b, ACK_ACK_POLICY_FIELD, part.header.policy)
     put_number(b, ACK_RECEPTION_TIMESTAMP_FIELD, outcome.timestamp)
     put_number(b, ACK_COMMIT_TIMESTAMP_FIELD, commit_time)

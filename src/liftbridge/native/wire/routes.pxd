@@ -6,9 +6,9 @@ cdef enum:
 
 cdef class StreamRoute:
     cdef readonly bytes name
-    cdef readonly bytes subject  # of partition 0; partition N has `subject.N`, unless `shares_subject` is set
+    cdef readonly bytes subject  # of partition 0; partition N has `subject.N`, unless there are `key_subjects`
     cdef readonly bint keyed
-    cdef bint shares_subject
+    cdef bytes key_subjects  # None unless keys come from the subjects; in the form that `subject_of_key` takes
     cdef readonly int partitions
     cdef readonly bint check_offsets  # optimistic concurrency control, which requires publishes to request an ack
     cdef readonly bint internal  # whether clients are refused, because only servers publish to the stream
@@ -16,17 +16,16 @@ cdef class StreamRoute:
     cdef str group  # for load balancing
     cdef bint has_grown  # whether partitions were added since producers could number their messages per stream
     # These three are by partition, and outlive a replacement of the route.
-    cdef readonly dict lanes
+    cdef readonly list lanes  # None for one that is not used yet
     cdef readonly dict appenders  # the `PartAppender` (part_receiver.pxi) of each one that this server leads
     cdef readonly set in_nats  # those with a message from this server that may still be in NATS
     cdef readonly PlainNatsRoute plain  # if set, subscribers get plain copies instead of envelopes
-    cdef PlainNatsRoute private  # if set, envelopes go to private subjects
     cdef readonly bint is_copied  # whether subscribers get the messages at all
     cdef bytes marks  # for plain copies; None if subscribers get envelopes
     cdef list prefixes  # for a subject route with `marks`: the prefixes of the private subjects
     cdef str quota_owner
-    cdef str paced_as  # the stream in whose turns its messages are sent to NATS (net/nats/pacing.py)
     cdef bint acked  # whether a message was acked since NATS last refused one
+    cdef uint64_t turns  # how many messages without a key or a number this server has spread
     cdef uint8_t* flags  # the ROUTE_ flags of each partition; NULL until one is set
 
     cdef bytes subject_of(self, int partition)
@@ -38,7 +37,6 @@ cdef class RouteTable:
     cdef public bint may_be_stale  # whether other servers can change the metadata
     cdef dict routes
     cdef dict routes_by_id
-    cdef NatsRepublishQueueBase copies
     cdef readonly uint64_t version
 
 

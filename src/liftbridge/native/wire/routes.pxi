@@ -1,17 +1,18 @@
 # The routing table that publish calls use to find the subject and the state of a stream's partitions.
 #
-# Uses: plain, direct
+# Uses: plain
 
+@cython.final
 cdef class StreamRoute:
     """The route of publishes to a stream.
 
     A route with an empty name stands for a NATS subject, regardless of the streams that record it. `plain` is given
-    for a stream with `nats-plain`, and `private` for one without `nats-copies`.
+    for a stream with `nats-plain`, and `key_subjects` for one that takes keys from its subjects.
     """
 
     def __init__(
         self, bytes name, bytes subject, int partitions, bint check_offsets, bint internal=False,
-        PlainNatsRoute plain=None, bint keyed=False, bint shares_subject=False, PlainNatsRoute private=None,
+        PlainNatsRoute plain=None, bint keyed=False, key_subjects=(), bint is_copied=True,
         bytes stream_id=bytes(16), str group="", bint has_grown=False,
     ):
         assert len(stream_id) == 16, "the stream id must be a 16-byte UUID"
@@ -19,18 +20,17 @@ cdef class StreamRoute:
         self.group = group
         self.has_grown = has_grown
         self.keyed = keyed
-        self.shares_subject = shares_subject
+        self.key_subjects = b"".join([each + b" " for each in key_subjects]) or None
         self.plain = plain
-        self.private = private or plain
-        self.is_copied = private is None
+        self.is_copied = is_copied
         self.marks = plain.mark if plain is not None and self.is_copied else None
         self.name = name
-        self.quota_owner = self.paced_as = name.decode()
+        self.quota_owner = name.decode()
         self.subject = subject
         self.partitions = partitions
         self.check_offsets = check_offsets
         self.internal = internal
-        self.lanes = {}
+        self.lanes = [None] * partitions
         self.appenders = {}
         self.in_nats = set()
 
@@ -38,7 +38,7 @@ cdef class StreamRoute:
         free(self.flags)
 
     cdef bytes subject_of(self, int partition):
-        return b"%s.%d" % (self.subject, partition) if partition and not self.shares_subject else self.subject
+        return b"%s.%d" % (self.subject, partition) if partition and self.key_subjects is None else self.subject
 
     cdef inline uint8_t flags_of(self, int partition) noexcept:
         return self.flags[partition] if self.flags != NULL else 0
@@ -59,20 +59,19 @@ cdef class StreamRoute:
 cdef class RouteTable:
     """The routes of all streams by name. Calls keep the route that they used last, until `version` changes.
 
-    `copies` queues the NATS copies of directly stored messages, which are sent before any later message. `retentions`
-    maps a stream name to its retention in ns; if it is None, retention is unlimited.
+    `retentions` maps a stream name to its retention in ns; if it is None, retention is unlimited.
     """
 
-    def __init__(self, NatsRepublishQueueBase copies=None):
+    def __init__(self):
         self.routes = {}
         self.routes_by_id = {}
-        self.copies = copies
         self.version = 1
 
     def put(self, StreamRoute route) -> None:
         cdef StreamRoute before = self.routes.get(route.name)
         if before is not None and before.stream_id == route.stream_id:
             route.acked = before.acked
+            before.lanes += route.lanes[len(before.lanes):]
             route.lanes = before.lanes
             route.appenders = before.appenders
             route.in_nats = before.in_nats

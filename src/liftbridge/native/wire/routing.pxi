@@ -3,23 +3,42 @@
 # With PARTITION_BY_KEY, a client numbers its messages per stream, so each partition stores an increasing subsequence.
 # It does so under a producer id that is derived from the partition count. After partitions were added, a resent
 # message therefore finds its original, wherever its key belongs now (broker/publishing/producers.py).
+# PARTITION_SPREAD works the same way, but places a message without a key by its producer and its number.
 #
-# Uses: envelope, request, direct, parts, routes, outgoing, lanes, responses
+# Uses: bytes, envelope, request, copy_marks, parts, routes, runs, lanes, responses
 
 cdef enum:
     FULL_PART_BYTES = 131072
     DEFAULT_UNACKED = 10000  # as in api.proto
     MAX_PLACED_PRODUCERS = 1024  # that one call remembers
+    SPREAD_SINGLY = 1024  # how many of a producer's first messages change the partition one by one
+    SPREAD_RUN = 16  # how many consecutive messages share a partition after those
 
 
-cpdef uint64_t stored_producer(uint64_t producer, bytes stream_id, uint64_t partitions, uint32_t partition) except 0:
+cpdef inline uint64_t stored_producer(
+    uint64_t producer, bytes stream_id, uint64_t partitions, uint32_t partition,
+) except 0:
     """Return the id under which a partition stores a producer's numbers per stream. This is part of the format.
 
     It differs for each stream and partition, so that no two sequences of numbers share an id.
     """
     cdef uint64_t stream = 0
     memcpy(&stream, <const char*> stream_id, min(<size_t> len(stream_id), sizeof(stream)))
-    return derived_producer(producer, stream, partitions << 32 | partition)
+    return sequence_id(producer, stream, partitions << 32 | partition)
+
+
+cdef inline void choose_numbered_partition(DecodedRequest* request, bint spreads, uint32_t partitions) noexcept:
+    """Choose by the key, or with `spreads` by the number. No release may change this, or resends are stored twice.
+
+    A producer with few messages reaches every partition, and a busy one fills fewer and larger parts.
+    """
+    cdef uint64_t turn = request.numbered.number
+    if not spreads:
+        choose_partition(request, partitions)
+        return
+    if turn > SPREAD_SINGLY:
+        turn = SPREAD_SINGLY + (turn - SPREAD_SINGLY) // <uint64_t> SPREAD_RUN
+    choose_in_turn(request, (mix_bits(request.numbered.producer) >> 32) + turn, partitions)
 
 
 cdef inline PartHeader part_header(const DecodedRequest* request, PublishCallKind kind, bint is_awaited) noexcept:
@@ -34,13 +53,16 @@ cdef inline PartHeader part_header(const DecodedRequest* request, PublishCallKin
     return header
 
 
-cdef inline bint may_continue(Part part, const PartHeader* header) noexcept:
-    if part.lane.pacer is not None and <int64_t> part.body.length >= part.lane.pacer.part_bytes:
+cdef inline bint may_continue(Part part, const DecodedRequest* request) noexcept:
+    cdef int64_t most = FULL_PART_BYTES
+    cdef int numbering = numbering_of(request)
+    if part.lane.pacer is not None:
+        most = min(most, part.lane.pacer.part_bytes)
+    if <int64_t> part.runs.body.length >= most or part.header.policy != request.policy:
         return False
-    return (
-        part.header.producer == header.producer and part.header.policy == header.policy
-        and part.header.numbering == header.numbering and part.body.length < FULL_PART_BYTES
-    )
+    if numbering == UNNUMBERED:
+        return part.header.numbering == (NUMBERED_BY_SERVER if part.lane.is_numbered else UNNUMBERED)
+    return part.header.numbering == numbering and part.header.producer == request.numbered.producer
 
 
 @cython.final
@@ -58,8 +80,9 @@ cdef class CallRouting:
         self.earlier_numbers[producer] = next_numbers
         return 0
 
-    cdef bint place_numbered(self, DecodedRequest* request, StreamRoute route) except -1:
+    cdef inline bint place_numbered(self, DecodedRequest* request, StreamRoute route) except -1:
         cdef ProducerNumber* numbered = &request.numbered
+        cdef bint spreads = request.partition == PARTITION_SPREAD and not request.message.key_length
         cdef list earlier
         request.key_partitions = route.partitions
         if route.has_grown:
@@ -67,84 +90,81 @@ cdef class CallRouting:
             if earlier is None:
                 return False
             for next_numbers in earlier:
-                choose_partition(request, len(next_numbers))
+                choose_numbered_partition(request, spreads, len(next_numbers))
                 if numbered.number < next_numbers[request.partition]:
                     request.key_partitions = len(next_numbers)
                     break
-        choose_partition(request, request.key_partitions)
+        choose_numbered_partition(request, spreads, request.key_partitions)
         numbered.producer = stored_producer(
             numbered.producer, route.stream_id, request.key_partitions, request.partition,
         )
         numbered.unacked = max(numbered.unacked, <uint32_t> DEFAULT_UNACKED)
         return True
 
-    cdef int measure(
+    cdef inline int send(
         self, const DecodedRequest* request, CallStream stream, PublishLane lane, bint is_awaited,
-        EnvelopeLayout* layout,
     ) except -1:
-        """Choose the subject and the inbox of a message, and compute its size."""
-        layout[0] = EnvelopeLayout(lane.subject, len(lane.subject), stream.inbox, len(stream.inbox), NO_NUMBER, 0, 0)
-        # A streaming call has an inbox even with the ack policy NONE, because it reports refusals.
-        if request.inbox_length or (is_unary(self.responses.kind) and not is_awaited):
-            layout.inbox = request.inbox
-            layout.inbox_length = request.inbox_length
-            self.responses.has_own_inbox = request.inbox_length > 0
-        elif is_awaited:
-            layout.number = self.responses.unacked.next_number()
-        return measure_envelope(request, stream.route, layout)
-
-    cdef int send(
-        self, const DecodedRequest* request, PublishLane lane, const EnvelopeLayout* layout, bint is_awaited,
-    ) except -1:
+        cdef Part part = self.part_for(request, stream, lane, is_awaited)
         cdef const ProducerNumber* numbered = &request.numbered
-        cdef PartEntry entry = PartEntry(
-            NO_NUMBER, numbered.number, numbered.unacked, numbered.age, layout.size, request.end - request.start,
-        )
-        cdef Part part = self.part_for(request, lane, layout, is_awaited)
+        cdef ProducerNumber own
+        cdef SentMessage* message
+        cdef size_t size = part.runs.body.length
         if part.header.numbering == NUMBERED_BY_SERVER:
-            entry.number = lane.next_number
-            entry.age = 0
+            own = ProducerNumber(
+                lane.sender, lane.next_number, min(lane.next_number - part.header.oldest_number, MAX_UNACKED), 0,
+            )
+            numbered = &own
             lane.next_number += 1
+        put_request(
+            &part.runs, request, numbered, part.header.numbering != NUMBERED_PER_PARTITION, lane.route, lane.subject,
+        )
+        size = part.runs.body.length - size
+        lane.announce(size)
+        message = part.add(request.message.correlation, request.message.correlation_length, size)
         if is_awaited:
-            entry.message = self.responses.unacked.next_number()
-            self.responses.unacked.add(request, <void*> part, self.responses.batch)
-        lane.announce(entry.length)
-        return part.add(&entry, request.start)
+            self.responses.expect(message, request.by_key)
+        return 0
 
     cdef int skip_number(self, const DecodedRequest* request, CallStream stream, PublishLane lane) except -1:
-        cdef PartEntry entry = PartEntry(NO_NUMBER, request.numbered.number, request.numbered.unacked, 0, 0, 0)
-        cdef EnvelopeLayout layout
+        cdef Part part
         if lane.via_nats or request.policy not in (POLICY_LEADER, POLICY_ALL):
             return 0
-        self.measure(request, stream, lane, True, &layout)
-        return self.part_for(request, lane, &layout, True).add(&entry, request.start)
+        part = self.part_for(request, stream, lane, True)
+        put_placeholder(&part.runs, &request.numbered)
+        part.add(b"", 0, 0)
+        return 0
 
     cdef inline Part part_for(
-        self, const DecodedRequest* request, PublishLane lane, const EnvelopeLayout* layout, bint is_awaited,
+        self, const DecodedRequest* request, CallStream stream, PublishLane lane, bint is_awaited,
     ):
-        cdef Part part = lane.filling
+        # A part is answered as a whole, but the ack of a single message must not wait for a later batch's timer.
+        if lane.filling is not None and may_continue(lane.filling, request):
+            if not (self.lanes.batches_linger and self.responses.kind == STREAM_CALL):
+                return lane.filling
+        return self.begin_part(request, stream, lane, is_awaited)
+
+    cdef Part begin_part(self, const DecodedRequest* request, CallStream stream, PublishLane lane, bint is_awaited):
         cdef PartHeader header = part_header(request, self.responses.kind, is_awaited)
+        cdef bytes inbox = request.inbox[:request.inbox_length] if request.inbox_length else stream.inbox
         if header.numbering == UNNUMBERED and lane.is_numbered:
             header.numbering = NUMBERED_BY_SERVER
             header.producer = lane.sender
-        if part is None:
+        header.inbox_length = request.inbox_length
+        if not self.filled:
+            self.now = time.monotonic()
+        if lane.filling is None:
             self.filled.append(lane)
-        elif (
-            may_continue(part, &header)
-            # A part is answered as a whole, but the ack of a single message must not wait for a later batch's timer.
-            and not (self.lanes.batches_linger and self.responses.kind == STREAM_CALL)
-            and (part.serial == self.lanes.last_serial or not lane.twins)  # or it could overtake a twin's part
-        ):
-            return part
-        part = lane.filling = lane.new_part(self.responses, &header, layout.inbox, layout.inbox_length)
-        lane.enqueue(part)
-        return part
+        lane.filling = lane.new_part(self.responses, &header, inbox, self.now)
+        lane.enqueue(lane.filling)
+        return lane.filling
 
     cdef int flush(self) except -1:
         cdef PublishLane lane
         cdef list filled = self.filled
         self.filled = []
         for lane in filled:
+            lane.last_bytes = min(lane.filling.runs.body.length, FULL_PART_BYTES // 2u)
+            lane.last_count = lane.filling.header.count
             lane.filling = None
         for lane in filled:
             lane.end_filling()

@@ -20,7 +20,7 @@ cdef class ShareTable:
 
     # Return whether a share takes the messages of the current request. A request that has waited for its turn, or
     # belongs to a quiet call, `skips_window`.
-    cdef bint admits(self, LaneShare share, bint skips_window) noexcept
+    cdef inline bint admits(self, LaneShare share, bint skips_window) noexcept
     cpdef bint has_room(self, LaneShare share) noexcept
     cpdef int charge(self, LaneShare share, int64_t cost) except -1
     cdef int set_held(self, LaneShare share, bint is_held) except -1

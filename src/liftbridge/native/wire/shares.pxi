@@ -45,7 +45,7 @@ cdef class ShareTable:
         self.busy = {}
         self.max_cost = <int64_t> 1 << 60
 
-    cdef bint admits(self, LaneShare share, bint skips_window) noexcept:
+    cdef inline bint admits(self, LaneShare share, bint skips_window) noexcept:
         if share.request != self.request:
             if not (self.has_memory(share) if skips_window else share.on_room is None and self.has_room(share)):
                 share.was_full = True

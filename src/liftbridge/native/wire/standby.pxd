@@ -7,9 +7,6 @@ cdef extern from "native/shared/no_ack.h" nogil:
     uint64_t record_hash(const uint8_t* record)
     uint64_t xxh64(const uint8_t* data, size_t length)
 
-cdef extern from * nogil:
-    void prefetch "__builtin_prefetch" (const void* address)
-
 cdef struct Delivery:  # a message as NATS has delivered it
     const uint8_t* subject
     size_t subject_length

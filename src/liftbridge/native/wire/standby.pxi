@@ -8,7 +8,7 @@
 # A new leader also matches its messages with another server's copies. Awaited ones are equal only if their ack inboxes
 # are, which records lack, so they are identified by the whole delivery. Settings and other streams can change the kind
 # of a message between its two copies, and `take_match` therefore looks for both identities. A record in the log never
-# cancels an awaited message; the takeover waits for the messages in flight instead (leadership/takeover.py).
+# cancels an awaited message; the takeover waits for the messages in flight instead (intake/takeover.py).
 #
 # A message is *doubtful* if an equal one may be stored although no record has cancelled it, because listening began in
 # the middle of the traffic. Doubt passes to each equal message that arrives while a doubtful one is unmatched.
@@ -18,7 +18,7 @@
 # - A matched message stays until its record is committed, so that a truncation can undo the match.
 # - All buffers of a server together stay within the limit of their `StandbyMemory`.
 #
-# Uses: bytes, envelope, direct, incoming
+# Uses: bytes, envelope, incoming
 
 cdef int64_t NO_RECORD = 0x7FFFFFFFFFFFFFFF  # the offset of an unmatched message
 cdef enum:
@@ -101,7 +101,7 @@ cdef int64_t find_original(DeduplicationState known, const StandbyEntry* entry) 
         offset = known.find(headers, entry.encoded_length, key, entry.key_length, entry.timestamp)
     if offset < 0 and entry.is_numbered:
         memcpy(number, key + entry.key_length, NUMBER_BYTES)
-        offset = find_copy(known, &number[0], number[1])
+        offset = known.find_number(number[0], number[1])
     return offset
 
 

@@ -329,11 +329,16 @@ cdef class Http2MessageStreamBase(InboundHttp2Stream):
         cdef SocketConnectionBase socket = writer.connection
         cdef size_t most = self.flow.frame_size, count = 0, length
         if size < DIRECT_WRITE_BYTES or socket is None or socket.session is not None or socket.unsent.length:
-            if size > most:
+            if size > most and size >= DIRECT_WRITE_BYTES:
                 return writer.write(cut_into_frames(self.id, data, size, most))
-            put_frame_header(headers[0], size, FRAME_DATA, 0, self.id)
-            writer.send(headers[0], FRAME_HEADER)
-            return writer.send(data, size)
+            while size:
+                length = min(size, most)
+                put_frame_header(headers[0], length, FRAME_DATA, 0, self.id)
+                writer.send(headers[0], FRAME_HEADER)
+                writer.send(data, length)
+                data += length
+                size -= length
+            return writer.flush() if writer.data.length >= EARLY_FLUSH_BYTES else 0
         assert size <= CHUNK_FRAMES * most, (size, most)
         while size:
             length = min(size, most)

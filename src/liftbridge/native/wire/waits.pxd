@@ -49,11 +49,11 @@ cdef class PayloadLimitUnchecked(PublishWait):
 
 
 cdef class LaneNotEmpty(PublishWait):
-    cdef readonly list parts
+    cdef readonly Part part
 
 
 cdef class NatsBacklog(PublishWait):
-    cdef readonly str paced_as
+    pass
 
 
 cdef class QuotaExceeded(PublishWait):

@@ -92,25 +92,22 @@ cdef class PayloadLimitUnchecked(PublishWait):
 
 @cython.final
 cdef class LaneNotEmpty(PublishWait):
-    """The message goes through NATS, and would overtake `parts`."""
+    """The message goes through NATS, and would overtake `part`."""
 
-    def __init__(self, list parts not None):
-        self.parts = parts
+    def __init__(self, Part part not None):
+        self.part = part
 
     def resume(self) -> None:
-        """Continue, because these parts are finished. The message does not wait for parts that have come since."""
+        """Continue, because that part is finished. The message does not wait for parts that have come since."""
         self.passed = LANE_CHECK
 
 
 @cython.final
 cdef class NatsBacklog(PublishWait):
-    """The message goes through NATS, and earlier ones still wait for the turn of the stream `paced_as`."""
-
-    def __init__(self, str paced_as not None):
-        self.paced_as = paced_as
+    """The message goes through NATS, and the connection's send buffer is full."""
 
     def resume(self) -> None:
-        """Continue, because these have been sent."""
+        """Continue, because it has room."""
 
 
 @cython.final

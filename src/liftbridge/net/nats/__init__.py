@@ -2,6 +2,5 @@
 
 `transport.py` performs the handshake, `link.py` reads and writes one TCP connection, and `connection.py`
 replaces links that fail, with the help of `dialer.py` and `migration.py`. `subscriber.py` keeps the
-subscriptions on them, and `pacing.py` keeps slow subscribers from delaying all publishes. The parser
-is `native/wire/nats.pxi`.
+subscriptions on them. The parser is `native/wire/nats.pxi`.
 """

@@ -5,6 +5,8 @@ removed. From that version on, an asyncio loop runs in a worker thread and calls
 bridges have the same interface: `call_asyncio` runs an asyncio function from Trio, and `call_trio` runs a
 Trio function inside it. Results, exceptions and cancellation pass in both directions.
 
+Importing trio-asyncio replaces asyncio's event loop policy, so no other module imports it.
+
 Invariant: when `call_asyncio` returns or raises, nothing that it started is still running.
 """
 

@@ -1,4 +1,4 @@
-"""Finds out from a configuration file of nats-server where the server would listen.
+"""Finds out from a configuration file of nats-server where the server would listen, and which files it reads.
 
 nats-server uses all interfaces for each port that has no address, and reports its addresses only once it
 listens. The file therefore has to be read before the server starts. Only its structure is read: blocks, keys,
@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 from collections import ChainMap
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ _KEY = re.compile(rf"({_QUOTED}|[^\s:={{\[]+)\s*[:=]?")
 # The second form is an IPv6 address with a port, which would otherwise look like a list.
 _VALUE = re.compile(rf"{_QUOTED}|\[[\w:.%]+\]:[0-9-]+|[^\s,;{{}}\[\]]+")
 _BLOCKS_WITH_PORTS = ("cluster", "gateway", "leafnodes", "leaf", "websocket", "ws", "mqtt")
+_TLS_KEYS = ("cert_file", "key_file", "ca_file")
 _MAX_DEPTH = 50
 
 
@@ -35,23 +37,38 @@ class NatsListeners:
         host: the host of the port for clients, and of a monitoring port that has no host of its own.
         blocks: the hosts of the other ports that are open, by the name of their block.
         admits_guests: whether the file names a user for clients without a login.
+        tls_files: the certificates, keys and CAs of all ports and remotes, relative to where NATS runs.
+        is_private: whether the file and those that it includes are closed to other users of the machine.
     """
 
     host: str | None
     blocks: dict[str, str | None]
     admits_guests: bool = False
+    tls_files: frozenset[Path] = frozenset()
+    is_private: bool = True
+
+
+@dataclass
+class _Findings:
+    """What counts wherever it is in the files."""
+
+    tls_files: set[Path] = field(default_factory=set)
+    is_private: bool = True
 
 
 def read_listeners(path: Path) -> NatsListeners:
     """Read a file and those that it includes. Blocks."""
     scope: ChainMap[str, Any] = ChainMap({}, dict(os.environ))
-    _read_file(path, scope, ())
+    found = _Findings()
+    _read_file(path, scope, (), found)
     top = _lowercase(scope.maps[0])
     blocks = {name: _lowercase(top.get(name)) for name in _BLOCKS_WITH_PORTS}
     return NatsListeners(
         _host(top),
         {name: _host(block) for name, block in blocks.items() if _has_port(block)},
         "no_auth_user" in top,
+        frozenset(found.tls_files),
+        found.is_private,
     )
 
 
@@ -70,21 +87,23 @@ def _host(block: dict[str, Any]) -> str | None:
     return str(block.get("host") or block.get("net") or "") or None
 
 
-def _read_file(path: Path, scope: ChainMap[str, Any], including: tuple[Path, ...]) -> None:
+def _read_file(path: Path, scope: ChainMap[str, Any], including: tuple[Path, ...], found: _Findings) -> None:
     """Add the entries of a file to a scope. `including` has the files whose includes have led to it."""
     try:
         text = path.read_text(encoding="utf-8", errors="replace")
+        found.is_private &= not path.stat().st_mode & stat.S_IROTH
     except (OSError, ValueError):
         return
     if not any(map(path.samefile, including)):
-        _Reader(text, (*including, path)).block(scope, len(scope.maps))
+        _Reader(text, (*including, path), found).block(scope, len(scope.maps))
 
 
 class _Reader:
     """A position in the text of one file. Every loop advances it, so invalid text cannot stall the reader."""
 
-    def __init__(self, text: str, files: tuple[Path, ...]) -> None:
+    def __init__(self, text: str, files: tuple[Path, ...], found: _Findings) -> None:
         self._text = text
+        self._found = found
         self._files = files
         self._position = 0
 
@@ -95,9 +114,13 @@ class _Reader:
             if key is None:
                 self._position += len(first)  # such as the brace around a file in JSON
             elif key[1].lower() == "include":
-                _read_file(self._files[-1].parent / str(self._value(scope, depth)), scope, self._files)
+                included = self._files[-1].parent / str(self._value(scope, depth))
+                _read_file(included, scope, self._files, self._found)
             else:
-                scope[key[1].strip("\"'")] = self._value(scope, depth)
+                name = key[1].strip("\"'")
+                value = scope[name] = self._value(scope, depth)
+                if name.lower() in _TLS_KEYS and value and isinstance(value, str):
+                    self._found.tls_files.add(Path(value))
 
     def _value(self, scope: ChainMap[str, Any], depth: int) -> Any:
         """Return a text or a block. Lists hold no addresses to listen on, and are skipped."""

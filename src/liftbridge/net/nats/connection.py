@@ -23,16 +23,16 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
 from liftbridge.net.nats.dialer import NatsDialer
-from liftbridge.net.nats.link import FLUSH_TIMED_OUT, MIN_VERSION, LinkSet, NatsLink
+from liftbridge.net.nats.link import FLUSH_TIMED_OUT, LOST_PINGS, MIN_VERSION, LinkSet, NatsLink
 from liftbridge.net.nats.migration import LinkMigrator
 from liftbridge.net.nats.outage import OutageLogger
-from liftbridge.net.nats.pacing import NatsPacer
 from liftbridge.net.nats.payload_limit import DEFAULT_MAX_PAYLOAD, PayloadLimit
 from liftbridge.net.nats.probes import LeafNodes, anybody_may_publish, find_leaf_nodes
 from liftbridge.net.nats.refused_publishes import RefusedPublishes
@@ -48,6 +48,7 @@ MAX_RECONNECT_DELAY = 2.0
 # The reconnect backoff is reset only after a connection has lasted this long.
 STABLE_SECONDS = 5.0
 PING_INTERVAL = 1.0
+MAX_SILENCE = (LOST_PINGS + 1) * PING_INTERVAL  # before a link is given up
 MAX_PENDING = 16 << 20
 
 _OUTDATED = (
@@ -80,7 +81,6 @@ class NatsConnection:
         migrator: moves the connection to another server.
         refused_publishes: handles the publishes that NATS does not permit.
         writer: the send buffer. Callers may write to it directly after checking that it has room.
-        pacer: lets streams take turns while a slow subscriber stalls the connection.
         payload_limit: keeps `max_payload` up to date.
         on_lost: called when the connection is lost. If the cause was a message above `max_payload`, the call
             is deferred until after the next connection attempt, which reveals the new limit.
@@ -92,6 +92,7 @@ class NatsConnection:
         outage: logs failed connection attempts. Connections to the same servers share one.
         reconnects: the number of lost connections.
         interruptions: how often `on_interrupted` was due.
+        resumed_at: when it was last interrupted, or became ready after that.
         refused_sends: the number of writes that `enqueue` has dropped.
 
     In a server, `IngestConnection` sets `pace`, `NatsPublisher` sets `on_lost`, and `IntakeUpdater` sets
@@ -121,7 +122,6 @@ class NatsConnection:
         self.subscriptions = NatsSubscriber(self.links, table, self._log)
         self.migrator = LinkMigrator(self.dialer, self.links, self.subscriptions, self._new_inbox, self._log)
         self.refused_publishes = RefusedPublishes(self._log)
-        self.pacer = NatsPacer(self.links, read_cycle, self._log)
         self.payload_limit = PayloadLimit(self.links, self.dialer, self._log)
         self.outage = OutageLogger()
 
@@ -134,9 +134,10 @@ class NatsConnection:
         self.connected = False  # whether there is a current link
         self.last_error = ""
         self.interruptions = 0
+        self.resumed_at = -math.inf
         self.reconnects = 0
         self.refused_sends = 0
-        self._up = Wakeup()
+        self._changed = Wakeup()
         self._is_restoring = False  # from the loss of a link until a later one has the subscriptions
         self._too_large = False  # disconnected for an oversized message; `on_lost` is pending
         self._outdated_version = ""  # the last one that was logged
@@ -221,7 +222,12 @@ class NatsConnection:
 
     async def wait_connected(self) -> None:
         while not self.connected:
-            await self._up.wait()
+            await self._changed.wait()
+
+    async def wait_silence_over(self) -> None:
+        """Wait until a silent link responds, ends or is replaced."""
+        while self.silent:
+            await self._changed.wait()
 
     # -- writing ---------------------------------------------------------------------------------------
 
@@ -274,14 +280,17 @@ class NatsConnection:
             self.links.current.close()
 
     async def flush(self) -> None:
-        """Wait until the server has processed everything sent so far, but not what still waits in `pacer`.
+        """Wait until the server has processed everything sent so far.
 
-        Raises NatsUnavailableError if the connection is lost, or if the server is silent for 10 s.
+        Raises NatsUnavailableError if the connection is lost, or as soon as it is silent.
         """
         await self.migrator.wait_switched()
         link = self.links.current
         if link is None:
             raise NatsUnavailableError("not connected to NATS")
+        if link.silent:
+            await trio.lowlevel.checkpoint()
+            raise NatsUnavailableError(FLUSH_TIMED_OUT)
         ping = link.ping()
         await link.wait_answer(ping)
         if not ping.answered.is_set():
@@ -355,6 +364,7 @@ class NatsConnection:
         """Become ready once a reconnect has restored the subscriptions."""
         if self.links.current is not None and self._is_restoring:
             self._is_restoring = False
+            self.resumed_at = trio.current_time()
             self._log_connected(self.links.current)
 
     def _log_connected(self, link: NatsLink) -> None:
@@ -371,7 +381,7 @@ class NatsConnection:
             self._log.warning(_OUTDATED, link.opened.address, self._outdated_version, *MIN_VERSION)
         self._report_deferred_loss()
         self.last_error = ""
-        self._up.wake()
+        self._changed.wake()
 
     def on_info(self, link: NatsLink) -> None:
         """Handle an INFO line, which has the NATS server's payload limit and the other members of
@@ -394,22 +404,24 @@ class NatsConnection:
 
     def on_silence_over(self, link: NatsLink) -> None:
         """Handle that a NATS server responds again. Others of its cluster may have gone on without it."""
+        self._changed.wake()
         if "cluster" in link.info:
             self._interrupt(link)
 
     def _interrupt(self, link: NatsLink) -> None:
         self.interruptions += 1
+        self.resumed_at = trio.current_time()
         if self.on_interrupted is not None:
             self.on_interrupted(link.covered_until, link.silent)
 
     def on_end(self, link: NatsLink) -> None:
         is_current = link is self.links.current
         self.links.remove(link)
+        self._changed.wake()
         if is_current:
             self.connected = False
             self.last_error = link.error
             self._is_restoring = True
-            self.pacer.stop()
         if not link.is_drained:
             self._interrupt(link)
         if not is_current:

@@ -20,7 +20,6 @@ import contextlib
 import json
 import logging
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -36,6 +35,7 @@ from urllib.parse import urlsplit
 import trio
 
 from liftbridge.net.nats.config_file import NatsListeners, read_listeners
+from liftbridge.net.nats.server_log import RELOAD_FAILED, RELOADED, read_line
 from liftbridge.util.addresses import address_text
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.private_files import try_lock
@@ -61,16 +61,7 @@ _TAIL_LINES = 20
 _LAST_LINES_SECONDS = 1.0
 _LOOPBACK = ("127.0.0.1", "::1", "localhost")
 
-_LOG_LINE = re.compile(r"\[\d+\] (?:\d{4}/\d\d/\d\d \d\d:\d\d:\d\d(?:\.\d+)?(?: \S+)? )?\[([A-Z]{3})\] (.*)")
-_LOSS = re.compile(r"slow consumer", re.IGNORECASE)
-_LEVELS = {
-    "TRC": logging.DEBUG,
-    "DBG": logging.DEBUG,
-    "INF": logging.INFO,
-    "WRN": logging.WARNING,
-    "ERR": logging.ERROR,
-    "FTL": logging.CRITICAL,
-}
+logger = logging.getLogger("liftbridge.nats")
 
 
 class EmbeddedNatsError(Exception):
@@ -113,6 +104,7 @@ class _NatsProcess:
 
     process: trio.Process
     guard: int  # writing end of the guard's pipe
+    is_ready: bool = False
 
     def release_guard(self) -> None:
         """Stop the guard process, whose job is to kill nats-server if this process dies. Call this only after
@@ -138,13 +130,15 @@ class EmbeddedNats:
         host: address to listen on without a configuration file; None for loopback, "" for all interfaces.
         port: port to listen on without a configuration file; None for 4222, 0 for any free port.
         user, password, token: the login that clients need without a configuration file; empty for none.
-        log_to: receives the log lines of the NATS server with their original levels.
+        log_to: receives the log lines of the NATS server (`server_log.py`).
         runtime_dir: a directory for its files, created if missing.
+        working_dir: where it runs, and looks for the files that `config_file` names; None for our own.
         program: the nats-server to run; None to search for it.
         withheld: environment variables that the child must not get, because they contain secrets.
 
     Attributes:
         restarts: number of restarts after a failure.
+        reload_error: why it has refused the last reload; empty if it has not.
         listeners: the hosts that are configured for its ports. Known once it is ready.
     """
 
@@ -159,12 +153,15 @@ class EmbeddedNats:
         token: str = "",
         log_to: logging.Logger,
         runtime_dir: Path,
+        working_dir: Path | None = None,
         program: Path | None = None,
         withheld: Collection[str] = (),
     ) -> None:
         assert config_file is None or (host is None and port is None), "the file decides where to listen"
         self.restarts = 0
-        self._config_file = None if config_file is None else Path(config_file)
+        self.reload_error = ""
+        self._config_file = None if config_file is None else Path(config_file).absolute()
+        self._working_dir = working_dir
         self._host = DEFAULT_HOST if host is None else host or "0.0.0.0"
         self.listeners = NatsListeners(self._host, {})
         self._port = DEFAULT_PORT if port is None else port
@@ -175,6 +172,7 @@ class EmbeddedNats:
         self._withheld = frozenset(withheld)
         self._client_url: str | None = None
         self._child: _NatsProcess | None = None
+        self._is_reload_due = False
         self._tail: deque[str] = deque(maxlen=_TAIL_LINES)
 
     @property
@@ -187,6 +185,20 @@ class EmbeddedNats:
         """The URL with the address that the port for clients is bound to. Known once the server is ready."""
         parts = urlsplit(self._client_url or "")
         return f"{parts.scheme}://{address_text((self.listeners.host or DEFAULT_HOST, parts.port or 0))}"
+
+    @property
+    def tls_files(self) -> list[Path]:
+        """The certificates, keys and CAs that its file names. Known once the server is ready."""
+        return [(self._working_dir or Path()) / path for path in self.listeners.tls_files]
+
+    def reload(self) -> None:
+        """Have the server read its file and its certificates again. Connections stay open."""
+        # SIGHUP would end a server that is still starting.
+        if self._child is not None and self._child.is_ready:
+            self._is_reload_due = False
+            self._child.process.send_signal(signal.SIGHUP)
+        else:
+            self._is_reload_due = True
 
     async def run(self, *, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the server until cancelled. Once it is ready, `task_status` gets its URL for local clients.
@@ -229,6 +241,8 @@ class EmbeddedNats:
         returns. Raises EmbeddedNatsError if the program cannot be run."""
         if self._config_file is not None:
             self.listeners = await trio.to_thread.run_sync(_checked_listeners, self._config_file)
+        self._is_reload_due = False
+        self.reload_error = ""
         child = self._child = await self._spawn(program)
         ready_at: float | None = None
         try:
@@ -241,6 +255,9 @@ class EmbeddedNats:
                     if url is not None:
                         ready_at = trio.current_time()
                         self._client_url = url
+                        child.is_ready = True
+                        if self._is_reload_due:
+                            self.reload()
                         self._log.info("the embedded NATS server is ready at %s", url)
                         if task_status is not None:
                             task_status.started(url)
@@ -265,6 +282,7 @@ class EmbeddedNats:
                     # nats-server prints nothing here. It inherits the lock, and holds it until it exits.
                     stdout=lock,
                     stderr=subprocess.PIPE,
+                    cwd=self._working_dir,
                     **OWN_GROUP,
                     env=_GO_RUNTIME
                     | {name: text for name, text in os.environ.items() if name not in self._withheld},
@@ -382,14 +400,15 @@ class EmbeddedNats:
         text = line[:_LINE_MAX_BYTES].decode("utf-8", "replace").rstrip()
         if not text:
             return
-        match = _LOG_LINE.fullmatch(text)
-        level, message = (
-            (_LEVELS.get(match[1], logging.WARNING), match[2]) if match else (logging.WARNING, text)
-        )
-        if _LOSS.search(message):
-            level = max(level, logging.WARNING)  # a slow consumer means lost messages
-        self._tail.append(message.strip())
-        self._log.log(level, "%s", message.strip())
+        level, message, is_wait = read_line(text, has_private_config=self.listeners.is_private)
+        if message.startswith(RELOAD_FAILED):
+            self.reload_error = message.removeprefix(RELOAD_FAILED)
+        elif message.startswith(RELOADED):
+            self.reload_error = ""
+            logger.info("the embedded NATS server has reloaded its configuration and certificates")
+        # NATS has several routes to each other server, and each fails with the same line.
+        (logger if is_wait and message not in self._tail else self._log).log(level, "%s", message)
+        self._tail.append(message)
 
 
 def _checked_listeners(config_file: Path) -> NatsListeners:

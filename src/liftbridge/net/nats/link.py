@@ -32,9 +32,9 @@ from liftbridge.net.nats.transport import EstablishedConnection
 from liftbridge.net.sockets import SendBuffer
 from liftbridge.util.containment import report_failure
 
-FLUSH_TIMEOUT = 10.0  # seconds without any data from the NATS server
-FLUSH_TIMED_OUT = f"NATS has been silent for {FLUSH_TIMEOUT:.0f} s"
-# How many unanswered PINGs trigger a migration, and how many close the link.
+FLUSH_TIMED_OUT = "NATS does not respond"
+# After this many unanswered PINGs, a link is silent: nobody waits for it, and a migration begins. The second
+# number closes it.
 SILENT_PINGS = 4
 LOST_PINGS = 60
 # Any client can crash an older server that requires no login (GHSA-q59r-vq66-pxc2). See also pyproject.toml.
@@ -65,7 +65,6 @@ class NatsLink:
         covered_until: when the last answered PING was sent, in ns since the epoch. Its PONG came behind all
             messages that the server had for this link at that time.
         is_drained: whether it has no subscriptions, and all their messages have arrived.
-        round_trip: the shortest time in which a PING was answered, in seconds.
         displacements: how often an optional subscription has given way to a required one.
     """
 
@@ -87,7 +86,6 @@ class NatsLink:
         self.error = ""
         self.covered_until = time.time_ns()
         self.is_drained = False
-        self.round_trip = math.inf
         self.displacements = 0
         self.pings: deque[PendingPing] = deque()  # outstanding PINGs, oldest first
         self.requested: set[int] = set()
@@ -101,6 +99,7 @@ class NatsLink:
         self._pause: Awaitable[None] | None = None  # awaited before the next read
         self._pacing = False
         self._scope = trio.CancelScope()
+        self._waiting: set[trio.CancelScope] = set()  # the calls of `wait_answer`
         parser.reset()
         parser.feed(opened.early)
 
@@ -160,16 +159,20 @@ class NatsLink:
             self.writer.write(b"".join(b"UNSUB %d\r\n" % sid for sid in sids))
 
     async def wait_answer(self, ping: PendingPing) -> None:
-        """Wait for a PONG, for the end of the link, or until the server is silent for FLUSH_TIMEOUT.
+        """Wait for a PONG, for the end of the link, or until it is silent.
 
-        The total wait can exceed the timeout, because all earlier messages have to be read before the PONG.
+        There is no fixed timeout, because all earlier messages have to be read before the PONG.
         """
-        while not ping.answered.is_set():
-            since = trio.current_time()
-            with trio.move_on_after(FLUSH_TIMEOUT):
+        if ping.answered.is_set():
+            return
+        with trio.CancelScope() as scope:
+            if self.silent:
+                scope.cancel()
+            self._waiting.add(scope)
+            try:
                 await ping.answered.wait()
-            if self._last_received < since and not self._pacing:
-                return
+            finally:
+                self._waiting.remove(scope)
 
     def close(self) -> None:
         self._scope.cancel()
@@ -261,7 +264,6 @@ class NatsLink:
     def _on_pong(self, ping: PendingPing) -> None:
         self.covered_until = ping.sent_ns
         ping.answered_at = self._last_received
-        self.round_trip = min(self.round_trip, ping.answered_at - ping.sent_at)
         subscription = ping.subscription
         table = self._subscriptions
         if subscription is not None and (displaced := table.displaced_by(subscription, ping.refusal)):
@@ -292,6 +294,8 @@ class NatsLink:
                     raise OSError(f"NATS was silent for {trio.current_time() - self._last_received:.1f} s")
                 if self.silent:
                     self.leaving.set()
+                    for scope in self._waiting:
+                        scope.cancel()
             asked = trio.current_time()
             self.ping()
 

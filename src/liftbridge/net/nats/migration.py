@@ -56,7 +56,7 @@ class LinkMigrator:
         on_migrating: called before messages begin to arrive on two links.
         moves: the number of moves to another server.
 
-    In a server, `StandbyCoordinator` in `broker/partitions/leadership` sets both callbacks.
+    In a server, `StandbyCoordinator` in `broker/partitions/intake` sets both callbacks.
     """
 
     def __init__(

@@ -28,7 +28,7 @@ class RefusedPublishes:
 
     def __init__(self, log: logging.Logger) -> None:
         self.count = 0
-        self.on_refused: Callable[[str], bool] | None = None
+        self.on_refused: Callable[[str], bool | None] | None = None
         self._log = log
         self._unlogged = 0
         self._logged_at = -LOG_INTERVAL

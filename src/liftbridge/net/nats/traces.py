@@ -37,7 +37,8 @@ _ROUTE = 1
 _MQTT_CHECK = NATS_MQTT_CHECK.encode()
 
 Receivers = dict[bytes, set[str] | None]
-"""For each subject, the queue groups that would get a message, or None if anybody else might."""
+"""For each subject, the queue groups that would get a message, or None if anybody else might. Clients that
+subscribe without a group count as the group ""."""
 
 logger = logging.getLogger("liftbridge.nats.publishes")
 
@@ -78,8 +79,8 @@ class Trace:
         for event in events:
             if event["type"] != "eg" or "error" in event or "acc" in event:
                 return False
-            if event["kind"] == _CLIENT and event.get("queue"):
-                self._groups.add(event["queue"])
+            if event["kind"] == _CLIENT:
+                self._groups.add(event.get("queue", ""))
             elif event["kind"] == _ROUTE and event.get("hop"):
                 self._expected.add(event["hop"])
                 routes += 1

@@ -87,6 +87,11 @@ class NatsAddress:
     def __str__(self) -> str:
         return without_secrets(self.url)
 
+    @property
+    def host_and_port(self) -> tuple[str, int]:
+        parts = urlsplit(self.url)
+        return parts.hostname or "", parts.port or 4222
+
 
 @dataclass
 class EstablishedConnection:

@@ -103,9 +103,9 @@ class Call:
         self.owned = SimpleNamespace(tenure=Tenure.GRANTED, position=Position())
         window = WorkWindow(fixed_records=max_records)
         event = SimpleNamespace(is_set=False, set=lambda: None)
-        self.ledger = ResponseQueueBase(self, self.member, window, float, event, event)
+        self.ledger = ResponseQueueBase(self, self.member, window, 1, float, event, event)
         self.sender = PartitionFeedBase(
-            self.ledger, self.owned, Tenure.GRANTED, HEADER.SerializeToString(), max_bytes
+            self.ledger, self.owned, Tenure.GRANTED, HEADER.SerializeToString(), max_bytes, event
         )
         self.sender._last = -1
 

@@ -8,6 +8,7 @@ batch are found whatever the cuts.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import cycle
 
 from google.protobuf.message import DecodeError
 
@@ -37,6 +38,7 @@ WORDS = (
 
 MAX_MESSAGE = 1 << 20
 RAW, FRAMED = range(2)
+CHOSEN_BY_SERVER = (api_pb2.PublishRequest.PARTITION_BY_KEY, api_pb2.PublishRequest.PARTITION_SPREAD)
 PARTITIONS = {"orders": 3, "strict": 1, "closed": 2}
 
 
@@ -75,7 +77,7 @@ def expectation(request: api_pb2.PublishRequest, connected: bool) -> str:
     partitions = PARTITIONS.get(request.stream, 0)
     if not partitions:
         return "no such stream"
-    if request.partition == request.PARTITION_BY_KEY:
+    if request.partition in CHOSEN_BY_SERVER:
         return "a message with a producer number"
     if not 0 <= request.partition < partitions:
         return "no such partition"
@@ -115,7 +117,7 @@ def run(data: bytes) -> None:
 def upstream(max_message: int, *, is_open: bool = True) -> SendBuffer:
     """The way to NATS."""
     way = SendBuffer(ReadCycle())
-    way.max_message = max_message
+    way.max_message, way.limit = max_message, 1 << 30
     way.is_open = is_open
     return way
 
@@ -171,6 +173,7 @@ def check(wire: bytes, options: int, refused: bool, sent: list, answers: list, o
     """Hold publishes and answers against what protobuf says of the requests."""
     at, waiting, next_sent, next_answer = 0, 0, iter(sent), iter(answers)
     bad = False
+    turns = {name: cycle(range(count)) for name, count in PARTITIONS.items()}
     while len(wire) - at >= 5 and not bad:
         length = int.from_bytes(wire[at + 1 : at + 5], "big")
         if wire[at] or length > MAX_MESSAGE:
@@ -184,17 +187,20 @@ def check(wire: bytes, options: int, refused: bool, sent: list, answers: list, o
                 bad = True
                 break
             at += 5 + length
-            waiting += judge(request, options, next_sent, next_answer)
+            waiting += judge(request, options, next_sent, next_answer, turns)
     assert refused == bad, "protobuf disagrees on what is a request"
     assert not list(next_sent) and not list(next_answer)
     assert outstanding == waiting
 
 
-def judge(request: api_pb2.PublishRequest, options: int, sent, answers) -> int:
+def judge(request: api_pb2.PublishRequest, options: int, sent, answers, turns) -> int:
     """One request; returns how many acks it waits for."""
     partitions = PARTITIONS.get(request.stream)
-    if partitions and request.partition == request.PARTITION_BY_KEY and not request.producer:
-        request.partition = partition_of_key(request.key, partitions)
+    if partitions and request.partition in CHOSEN_BY_SERVER and not request.producer:
+        spreads = request.partition == request.PARTITION_SPREAD and not request.key
+        request.partition = (
+            next(turns[request.stream]) if spreads else partition_of_key(request.key, partitions)
+        )
     reason = expectation(request, not options & 2)
     if options & 4 and request.stream == "strict":
         reason = "not allowed"

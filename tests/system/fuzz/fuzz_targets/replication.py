@@ -70,6 +70,8 @@ class Follower(ReplicaFetcherBase):
             request_sync=id,
             contain=self.contain,
             notify_cleaner=tuple,
+            copied=0,
+            set_copied=int,
         )
         super().__init__(SimpleNamespace(other_appends=0), replica, SimpleNamespace(standby=None), machine)
         self.link, self._linked = link, LinkedPartition(KEY, self)

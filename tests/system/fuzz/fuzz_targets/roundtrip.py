@@ -88,13 +88,18 @@ def contents_of(request) -> list[Content]:
     return [content_of(request.key, request)]
 
 
+def segment_with(builder: BatchBuilder) -> LogSegment:
+    path = scratch() / "roundtrip"
+    segment = LogSegment(os.open(path, os.O_RDWR | os.O_CREAT), path, 0)
+    segment.append(builder, 0)
+    return segment
+
+
 def read_back(builder: BatchBuilder) -> list[Content]:
     """Write a batch to a file, and return what all its readers find."""
     if not builder.count:
         return []
-    path = scratch() / "roundtrip"
-    segment = LogSegment(os.open(path, os.O_RDWR | os.O_CREAT), path, 0)
-    segment.append(builder, 0)
+    segment = segment_with(builder)
     frames, _ = segment.read_frames(0, builder.count, b"", now=1)
     batch, _ = segment.read_frames(0, builder.count, LIMIT, now=1)
     reverse, _ = read_frames_backwards(segment, builder.count, 0, b"", now=1)
@@ -113,11 +118,6 @@ def read_back(builder: BatchBuilder) -> list[Content]:
     return contents
 
 
-class Copies(wire.NatsRepublishQueueBase):
-    def wake(self) -> None:
-        pass
-
-
 class Leader(wire.LaneSupervisorBase):
     """The partition of a keyed stream and a publish call, connected by a lane or as if by NATS."""
 
@@ -126,8 +126,6 @@ class Leader(wire.LaneSupervisorBase):
     ) -> None:
         owner = SimpleNamespace(admits=lambda: True, on_messages=lambda: None, answered=lambda: None)
         self.upstream = publish.upstream(LIMIT)
-        self.upstream.limit = LIMIT
-        copies = self.copies = Copies(wire.ReadCycle(), self.upstream)
         self.sink = owner.sink = wire.PartitionSink(
             owner, stream=b"s", base_subject=b"s", builder=BatchBuilder(), next_offset=0, last_timestamp=0,
             max_message_bytes=LIMIT, batch_max_messages=LIMIT, check_offsets=False,
@@ -136,15 +134,14 @@ class Leader(wire.LaneSupervisorBase):
         self.sink.set_keyed(
             None, partition=0, partitions=1, keyed=True, subjects=[], key_tokens=0, tombstones=True
         )
-        routes = wire.RouteTable(copies)
+        routes = self.routes = wire.RouteTable()
         route = wire.StreamRoute(b"s", b"s", 1, False, keyed=True)
         routes.put(route)
         router = wire.AckRouter(b"ack")
         self.lanes = router.lanes
         self.call = router.open(owner, routes, self.upstream, kind)
-        copier = wire.PartitionCopier(copies, wire.InterestWatcherBase(), wire.copy_mark(bytes(16), 0), 7)
         self.appender = route.appenders[0] = wire.PartAppender(
-            routes, owner, copier, lambda: False, lambda callback: callback(True)
+            wire.ReadCycle(), owner, lambda callback: callback(True)
         )
         self.receiver = wire.PartReceiver(routes, self.lanes)
         self.writer: wire.FrameWriter = self.receiver
@@ -164,9 +161,7 @@ class Leader(wire.LaneSupervisorBase):
         assert parser.dispatch_messages(time.time_ns()) is None
 
     def relay(self) -> None:
-        """Do the work of NATS: confirm the copies, and deliver all that was sent."""
-        self.copies.confirm(self.copies.size, self.copies.count)
-        self.appender.on_confirmation()
+        """Do the work of NATS: deliver all that was sent."""
         sent = self.upstream.take()
         while sent:
             line, _, rest = sent.partition(b"\r\n")

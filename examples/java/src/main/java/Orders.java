@@ -1,11 +1,9 @@
-import com.google.protobuf.ByteString;
 import java.util.Scanner;
 import liftbridge.Client;
 import liftbridge.Message;
 import liftbridge.Producer;
 import liftbridge.StoredMessage;
 import liftbridge.Task;
-import liftbridge.proto.CreateStreamRequest;
 
 /**
  * Publishes each line of standard input, "CUSTOMER REGION ITEM", as an order. Meanwhile it reads the orders of the
@@ -26,19 +24,15 @@ public final class Orders {
       System.exit(1);
     }
     String stream = args[1];
-    Client client = Client.connect(args[0].split(","));
+    Client client = Client.connect(args[0]);
     Runtime.getRuntime().addShutdownHook(new Thread(client::close)); // flushes, commits and leaves the group
-    client.ensureStream(CreateStreamRequest.newBuilder()
-        .setName(stream).setSubject(stream).setPartitions(PARTITIONS)
-        .build());
+    client.ensureStream(stream, PARTITIONS);
 
-    for (int partition = 0; partition < PARTITIONS; partition++) {
-      exitIfItFails(client.subscription(stream, partition).start(order -> {
-        if (ByteString.copyFromUtf8("eu").equals(order.headers().get("region"))) {
-          print("read", order);
-        }
-      }));
-    }
+    exitIfItFails(client.subscription(stream).start(order -> {
+      if ("eu".equals(order.headerAsString("region"))) {
+        print("read", order);
+      }
+    }));
     exitIfItFails(client.member(stream + "-billing", stream).start(all -> all.forEach(order -> print("billed", order))));
     exitIfItFails(client.worker("shipping", stream).start(job -> print("shipped", job.message())));
 
@@ -57,7 +51,7 @@ public final class Orders {
   }
 
   private static void print(String step, StoredMessage order) {
-    System.out.println(step + " " + order.value().toStringUtf8());
+    System.out.println(step + " " + order.valueAsString());
   }
 
   private static void exitIfItFails(Task task) {

@@ -89,7 +89,7 @@ class HealthService(BaseServerService):
 
     @property
     def cannot_store(self) -> list[ServerProblem]:
-        """The problems that keep this server from storing messages as a leader."""
+        """The problems that keep this server from storing some messages as a leader."""
         return [*self._connections.outages(), *self._storage.failures()]
 
     def _observe(self) -> ServerHealth:
@@ -168,16 +168,18 @@ class HealthService(BaseServerService):
             round_trip=min(self._heartbeat_seconds, self.round_trip),
         )
 
-    async def prove(self) -> str:
-        """Test NATS and the disk, and return why this server cannot take over from another, or "".
+    async def prove(self, *, with_nats: bool) -> str:
+        """Test the disk and optionally NATS, and return why this server cannot take over from another, or "".
 
         A failure that all servers share is detected by each at a different time. So before one takes over
         from another, the absence of a known problem is not enough.
         """
-        if reasons := [*self._services.unready(), *map(str, self.cannot_store)]:
+        problems = self.cannot_store if with_nats else self._storage.failures()
+        if reasons := [*self._services.unready(), *map(str, problems)]:
             return reasons[0]
         try:
-            await self._connections.streams.flush()
+            if with_nats:
+                await self._connections.streams.flush()
         except NatsUnavailableError as error:
             return str(error)
         return await self._storage.try_to_sync()

@@ -162,7 +162,7 @@ class NatsRouteMonitor:
     async def _check(self, broker: str) -> None:
         """Ask a broker to publish a probe, and wait for it to arrive."""
         receives = self._receives
-        if not receives.connected or f"{self._inbox}.*" in receives.subscriptions.missing:
+        if not receives.connected or receives.silent or f"{self._inbox}.*" in receives.subscriptions.missing:
             return
         before = (receives.reconnects, receives.migrator.moves)
         subject = f"{self._inbox}.{next(self._numbers)}".encode()

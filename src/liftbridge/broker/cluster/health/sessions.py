@@ -278,7 +278,11 @@ def _recording_outcome(decisions: ControllerDecisionMaker, operation: Operation)
     try:
         yield
     except MetadataError as error:
-        logger.warning("%s was refused: %s", type(operation).__name__, error.text)
+        if error.code in (Reason.NO_CONTROLLER, Reason.INTERNAL):
+            # This is normal when the whole cluster stops. A failure of the journal is logged where it occurs.
+            logger.info("a decision was not completed, and is left to the next controller")
+        else:
+            logger.warning("%s was refused: %s", type(operation).__name__, error.text)
         if error.code is Reason.INTERNAL:
             return  # the result is unknown
     decisions.record_outcome(operation, trio.current_time())

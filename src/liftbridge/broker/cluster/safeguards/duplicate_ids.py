@@ -12,6 +12,7 @@ listens on a subject that contains its id.
   same time, the network was partitioned, or the first one was suspended. The one with the longer uptime
   stays. Clock skew and message delays could make the two disagree about that. Therefore only the one with the
   lower incarnation id compares the uptimes, and the other accepts its decision.
+- A server that starts without NATS connects to the addresses at which its id was last registered instead.
 
 With a cluster secret, only messages with a valid HMAC are trusted. Without a secret, any NATS client could
 forge them, so a running server then stops only if the other one responds at the address that it gives. The
@@ -26,7 +27,7 @@ import logging
 import math
 import time
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime, timezone
 
 import trio
@@ -38,6 +39,7 @@ from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.net.nats.subscriber import NatsPermissionError
 from liftbridge.proto import internal_pb2
+from liftbridge.util.concurrency import visit_all
 from liftbridge.util.printable import printable
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -101,10 +103,14 @@ class DuplicateIdDetector:
         self._wakeup = trio.Event()
         self._logged: dict[str, float] = {}  # when each text was last logged
 
-    async def claim(self) -> None:
-        """Check that the server id is free, then start responding to such checks. Raises DuplicateIdError."""
+    async def claim(self, registered: Sequence[tuple[str, int]] = ()) -> None:
+        """Check that the server id is free, then start responding to such checks. Raises DuplicateIdError.
+
+        `registered` has the addresses that replace NATS for the check, if it is down.
+        """
         try:
-            await self._probe()
+            await self._connection.subscriptions.subscribe(self._inbox(self._incarnation), self._answers)
+            await (self._probe_directly(registered) if registered else self._probe())
             await self._connection.subscriptions.subscribe(self._subject, self._requests)
         except NatsPermissionError as error:
             logger.warning("a duplicate of this server's id cannot be detected: %s", error)
@@ -114,7 +120,6 @@ class DuplicateIdDetector:
 
     async def _probe(self) -> None:
         """Probe for a server with the same id. Raises DuplicateIdError, NatsPermissionError."""
-        await self._connection.subscriptions.subscribe(self._inbox(self._incarnation), self._answers)
         await self._connection.wait_connected()
         refused = self._connection.refused_publishes.count
         await self._ask()
@@ -132,6 +137,17 @@ class DuplicateIdDetector:
                 self._subject,
                 PROBE_TIMEOUT,
             )
+
+    async def _probe_directly(self, addresses: Sequence[tuple[str, int]]) -> None:
+        async def ask(address: tuple[str, int]) -> None:
+            incarnation = await self._who_is(self._server_id, address)
+            if incarnation is not None and incarnation.bytes != self._incarnation:
+                self._other = internal_pb2.ServerRun(host=address[0], port=address[1])
+
+        with trio.move_on_after(PROBE_TIMEOUT):
+            await visit_all(ask, addresses)
+        if self._other is not None:
+            raise self._error(self._other)
 
     async def run(self) -> None:
         """Repeat the check until cancelled. Raises DuplicateIdError when this server has to stop."""
@@ -271,6 +287,8 @@ def _decoded(payload: bytes) -> internal_pb2.ServerRun | None:
 
 def _where(other: internal_pb2.ServerRun) -> str:
     host = printable(other.host)
+    if not other.since_ns:
+        return f"at {host}:{other.port}"
     try:
         since = datetime.fromtimestamp(other.since_ns / 1e9, timezone.utc)
     except (ValueError, OverflowError, OSError):

@@ -1,8 +1,10 @@
 """The `Consume` call, in which this server acts as a member of a consumer group for its client.
 
-`handler.py` admits calls, and `call.py` runs the member (`protocol/group_loop.py`) of one. `cluster_calls.py`
+`handler.py` admits calls, and `call.py` runs the member of one. `cluster_calls.py`
 reaches the coordinator, the cursors and the logs. `leases.py` sends the heartbeats of all members whose
-assignments do not change. `period.py` reports what a group that starts at a time lacks.
+assignments do not change. `period.py` reports what a group that starts at a time lacks. `pauses.py`
+has the partitions that the client has paused. `session.py` and `session_feed.py` adapt the call to a client
+that buffers records and resumes its membership, as the Python client does.
 
 A message reaches the client like this:
 

@@ -1,4 +1,4 @@
-"""The member of one `Consume` call: its part of the loop (`protocol/group_loop.py`), checkpoints and end.
+"""The member of one `Consume` call: its heartbeats, a task for each partition, checkpoints and end.
 
 The client may work on its records for `timeoutMs` after its last commit, and may not notice before then that
 the call has ended. The member therefore leaves its group only if the client has no records or has exceeded
@@ -13,29 +13,31 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
+from contextlib import nullcontext
 
 import trio
 
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, is_temporary
 from liftbridge.broker.groups.consume.feed import PartitionFeed
 from liftbridge.broker.groups.consume.leases import LeaseRenewer
+from liftbridge.broker.groups.consume.pauses import Pauses
 from liftbridge.broker.groups.consume.period import PeriodCheck
 from liftbridge.broker.groups.consume.responses import ResponseQueue
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.periodic import Ticker
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.core.metadata.groups import check_join
 from liftbridge.core.metadata.validation import shown
 from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.net.rpc.errors import reason_of
 from liftbridge.proto import api_pb2
-from liftbridge.proto.api_pb2 import ConsumeRequest, ConsumeResponse
+from liftbridge.proto.api_pb2 import ConsumeRequest, ConsumeResponse, PartitionName
 from liftbridge.protocol.filters import SubscriptionFilter
-from liftbridge.protocol.group_loop import MemberLoop
-from liftbridge.protocol.group_member import RETRY_DELAY, Recovery
+from liftbridge.protocol.group_member import RETRY_DELAY
 from liftbridge.protocol.group_partitions import OwnedPartition, Tenure
 from liftbridge.protocol.group_window import WorkWindow
-from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.wakeup import Wakeup
@@ -46,14 +48,18 @@ HANDOVER_TIMEOUT_MS = 0xFFFFFFFF
 # A client with a huge timeout must not keep its partitions for days after it has crashed.
 MAX_WORK_TIMEOUT = 900.0
 CHECKPOINT_INTERVAL = 1.0
+_MIN_HEARTBEAT_INTERVAL = 0.01
 # How long positions are retried before that counts as a failure. It covers a failover of the cursors' leader.
 _FAILOVER_TIMEOUT = 6.0
 _FIRST_RETRY_DELAY = 0.02
 _MAX_RETRY_DELAY = 0.5
 # The timeout for storing the positions of a broken call. A shutdown may be delayed by this much.
-_CLEANUP_TIMEOUT = 2.0
+CLEANUP_TIMEOUT = 2.0
 # A status cannot follow half of a response, so a client that has stopped reading gets this long to continue.
 _STATUS_TIMEOUT = 600.0
+_MAX_UNREAD_ANSWERS = 20_000
+# Servers learn of changed rights one after the other, so a denial of a pattern's stream is not final.
+_DENIAL_RETRY_DELAY = 5.0
 
 logger = logging.getLogger("liftbridge.groups")
 
@@ -62,12 +68,14 @@ def stopping_error() -> RpcFailedError:
     return rpc_error(Reason.UNAVAILABLE, "the server is stopping; call again with the same consumerId")
 
 
-class ConsumeCall(MemberLoop[RpcFailedError]):
+class ConsumeCall:
     """One call.
 
     Attributes:
         ended: set when the last positions are stored, or cannot be.
     """
+
+    _queue_type = ResponseQueue
 
     def __init__(
         self,
@@ -78,7 +86,7 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
         ticker: Ticker,
         cluster: ClusterCalls,
     ) -> None:
-        super().__init__(cluster.member, trio.current_time, RpcFailedError)
+        self.member = cluster.member
         self.ended = trio.Event()
         self._settings = settings
         self._filter = only
@@ -87,8 +95,13 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
         self._ticker = ticker
         self._cluster = cluster
         self._timeout = settings.timeoutMs / 1000 or DEFAULT_TIMEOUT
-        window = WorkWindow(self._timeout, settings.maxUncommitted)
-        self._responses = ResponseQueue(cluster.request, self.member, window)
+        window = self._new_window()
+        self._responses = self._queue_type(cluster.request, self.member, window, settings.concurrency)
+        wildcards = cluster.patterns.wildcards(settings.streams)
+        self._pauses = Pauses(self._responses, settings.streams, wildcards)
+        self._replaces = True
+        self._handover_timeout_ms = HANDOVER_TIMEOUT_MS
+        self._work_timeout = min(self._timeout, MAX_WORK_TIMEOUT)
         self._period = PeriodCheck(cluster, self._responses)
         # One write at a time, because an older position must not overwrite a newer one.
         self._storing = CoalescedCall(self._store_changed)
@@ -97,7 +110,16 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
         self._awaits_reconnect = False
         self._has_closed = False  # the client has closed its side, and handles no more records
         self._changed = Wakeup()
+        self._waiting = trio.CancelScope()
         self._announced: set[OwnedPartition] = set()  # those whose revocation the client has to commit
+        self._confirmations = 0  # the requests that wait for a STORED response
+        self._to_confirm: set[OwnedPartition] = set()
+        self._confirmation_wanted = Wakeup()
+        self._patterns = list(settings.streams) if wildcards else []
+        self._client = cluster.patterns.client_of(cluster.request.context) if self._patterns else ""
+
+    def _new_window(self) -> WorkWindow:
+        return WorkWindow(self._timeout, self._settings.maxUncommitted)
 
     def drain(self, timeout: float) -> None:
         """End the call because the server stops, after waiting up to `timeout` for the client's commits."""
@@ -111,13 +133,15 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
         self._responses.is_draining = True
         self._changed.set()
 
-    async def run(self, requests: AsyncIterator[ConsumeRequest]) -> None:
+    async def run(self, first: ConsumeRequest, requests: AsyncIterator[ConsumeRequest]) -> None:
         """Act as a member until the client closes its side. Raises RpcFailedError and MetadataError."""
         async with trio.open_nursery() as sending:
             sending.start_soon(self._responses.send_all)
             try:
-                await self._period.find_new_streams(self._settings.streams)
-                await self._join()
+                self._on_request(first)
+                streams = await self._first_streams()
+                await self._period.find_new_streams(streams)
+                await self._join(streams)
                 await self._run_member(requests)
             finally:
                 self.ended.set()
@@ -130,18 +154,26 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
         if self._failure is not None:
             raise self._failure
 
-    async def _join(self) -> None:
+    async def _first_streams(self) -> Sequence[str]:
+        if not self._patterns:
+            return self._settings.streams
+        check_join(self.member.group, self.member.consumer, self._patterns)
+        return await self._cluster.patterns.begin(self._client, self.member.group, self._patterns)
+
+    async def _join(self, streams: Sequence[str]) -> None:
         member = self.member
         groups = self._groups
         try:
             group = await groups.join(
                 member.group,
                 member.consumer,
-                self._settings.streams,
+                streams,
                 instance=member.instance,
-                replace=True,
-                handover_timeout_ms=HANDOVER_TIMEOUT_MS,
-                work_timeout_ms=round(min(self._timeout, MAX_WORK_TIMEOUT) * 1000),
+                replace=self._replaces,
+                handover_timeout_ms=self._handover_timeout_ms,
+                work_timeout_ms=round(self._work_timeout * 1000),
+                patterns=self._patterns,
+                client=self._client,
             )
         except trio.Cancelled:
             await self._abandon()  # the join may still take effect
@@ -150,7 +182,7 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
             if error.code is Reason.INTERNAL:  # there is no controller, or the outcome is unknown
                 raise rpc_error(Reason.UNAVAILABLE, f"{error.text}; call again") from error
             raise
-        member.on_joined(groups.join_response(group, member.consumer), trio.current_time())
+        member.on_joined(groups.join_response(group, member.consumer))
 
     async def _run_member(self, requests: AsyncIterator[ConsumeRequest]) -> None:
         has_left = False
@@ -159,21 +191,38 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
                 tasks.start_soon(self._period.report)
                 tasks.start_soon(self._keep_membership)
                 tasks.start_soon(self._store_checkpoints)
+                tasks.start_soon(self._confirm_commits)
                 tasks.start_soon(self._watch, tasks.cancel_scope)
                 self._cluster.request.inlet.inline_handler = self._responses.take_commits
                 async for request in requests:
-                    self._responses.commit(request)
+                    if request.HasField("open"):
+                        raise invalid("only the first request of Consume has `open`")
+                    self._on_request(request)
                     if self._failure is not None:
                         self._changed.set()
                 self._has_closed = True
                 tasks.cancel_scope.cancel()
             if self._has_closed and not self._is_replaced:
-                self._failure = await self._store_all()
+                self._failure = next(iter((await self._store_all()).values()), None)
                 await self._leave()
                 has_left = True
         finally:
             if not has_left:
                 await self._abandon()
+
+    def _on_request(self, request: ConsumeRequest) -> None:
+        self._apply(request)
+        if request.confirm:
+            self._confirmations += 1
+            self._to_confirm.update(owned for owned in self.member.owned.values() if owned.position.is_newer)
+            self._confirmation_wanted.set()
+        if self._confirmations + self._responses.unsent > _MAX_UNREAD_ANSWERS:
+            raise invalid(f"more than {_MAX_UNREAD_ANSWERS} requests wait for answers; read the responses")
+
+    def _apply(self, request: ConsumeRequest) -> None:
+        self._responses.commit(request)
+        if self._pauses.apply(request) and self._has_failed_with(Reason.END_OF_READONLY):
+            self._failure = rpc_error(Reason.UNAVAILABLE, "a partition was paused before its end; call again")
 
     # The end of the call.
 
@@ -213,13 +262,13 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
                 text = "this server cannot reach the group's coordinator; call again"
                 self._fail(rpc_error(Reason.UNAVAILABLE, text), 0)
                 break
-            if self._failure is not None and (not responses.records or now >= self._drain_deadline):
+            is_drained = not (responses.records or self._confirmations)
+            if self._failure is not None and (is_drained or now >= self._drain_deadline):
                 break
             since = responses.waiting_since or now
             if now >= since + responses.window.stall_timeout:
                 responses.window.on_stall()
-                responses.room.set()
-                responses.serve_deferred()
+                responses.use_room()
             commit_deadline = since + min(self._timeout, responses.window.stall_timeout)
             with trio.move_on_at(min(commit_deadline, self._drain_deadline)):
                 await self._changed.wait()
@@ -231,7 +280,10 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
 
     @property
     def _is_replaced(self) -> bool:
-        return self._failure is not None and reason_of(self._failure.status) == Reason.MEMBER_REPLACED
+        return self._has_failed_with(Reason.MEMBER_REPLACED)
+
+    def _has_failed_with(self, reason: Reason) -> bool:
+        return self._failure is not None and reason_of(self._failure.status) == reason
 
     async def _abandon(self) -> None:
         """Store the commits of a call that ends early, and leave if that is safe."""
@@ -239,10 +291,10 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
             return
         member = self.member
         cause = "its call has broken" if self._failure is None else self._failure.status.status_message
-        with trio.CancelScope(deadline=trio.current_time() + _CLEANUP_TIMEOUT, shield=True):
+        with trio.CancelScope(deadline=trio.current_time() + CLEANUP_TIMEOUT, shield=True):
             await self._store_all()
         if self._has_closed or self._is_overdue or not (self._responses.records or self._awaits_reconnect):
-            with trio.CancelScope(deadline=trio.current_time() + _CLEANUP_TIMEOUT, shield=True):
+            with trio.CancelScope(deadline=trio.current_time() + CLEANUP_TIMEOUT, shield=True):
                 await self._leave(cause)
         elif self._responses.records:
             logger.warning(
@@ -267,17 +319,36 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
     # Membership.
 
     async def _keep_membership(self) -> None:
+        """Send heartbeats, and start a task for each granted partition."""
         async with trio.open_nursery() as partitions:
-            await self._run_heartbeats(partitions.start_soon)
+            while True:
+                await self._before_heartbeat()
+                sent = trio.current_time()
+                request = self.member.next_heartbeat(sent)
+                delay = 0.0
+                try:
+                    with self._until_release() if request.waitMs else nullcontext():
+                        for owned in self._on_assignment(await self._cluster.heartbeat(request), sent):
+                            reading = trio.CancelScope()
+                            owned.stop_reading = reading.cancel
+                            partitions.start_soon(self._own, owned, reading)
+                except RpcFailedError as error:
+                    delay = self._recover(error)
+                await trio.sleep(_MIN_HEARTBEAT_INTERVAL)
+                if delay and not self.member.has_released:
+                    with self._until_release():
+                        await trio.sleep(delay)
+
+    def _until_release(self) -> trio.CancelScope:
+        """Return a scope that the next release cancels, so that the coordinator learns of it at once."""
+        self._waiting = trio.CancelScope()
+        return self._waiting
 
     async def _before_heartbeat(self) -> None:
-        with self._until_release():
-            await self._leases.renew_while_settled(self.member)
-
-    async def _send_heartbeat(
-        self, request: api_pb2.FetchConsumerGroupAssignmentsRequest
-    ) -> api_pb2.FetchConsumerGroupAssignmentsResponse:
-        return await self._cluster.heartbeat(request)
+        # The server's common renewals are too rare for the short lease of a session.
+        if self.member.handover_timeout >= self.member.consumer_timeout:
+            with self._until_release():
+                await self._leases.renew_while_settled(self.member)
 
     def _on_assignment(
         self, response: api_pb2.FetchConsumerGroupAssignmentsResponse, sent: float
@@ -287,9 +358,11 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
             self._changed.set()
             self._responses.room.set()
         self._period.assigned.set()
+        self.member.forget_deleted(self._cluster.controller.state.streams)
         return self.member.on_assignment(response, sent, now)
 
-    async def _recover(self, error: RpcFailedError) -> float:
+    def _recover(self, error: RpcFailedError) -> float:
+        """Handle a failed heartbeat, and return the delay before the next one."""
         member = self.member
         if reason_of(error.status) in (Reason.NOT_A_MEMBER, Reason.GROUP_NOT_FOUND):
             # The client joins again, and so learns why it has lost its partitions.
@@ -298,36 +371,73 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
         elif not is_temporary(error):
             self._fail(error, 0)
         elif (group := self._cluster.controller.state.groups.get(member.group)) is not None:
-            # This server's metadata may be older than the member's last assignment. It reports no
-            # coordinator, because the call ends with its lease, and the controller replaces a failed one.
-            known = group.coordinator, max(group.epoch, member.epoch)
-            if member.on_heartbeat_failed(known, trio.current_time(), is_refused=False) is Recovery.RETRY_NOW:
-                return 0.0
-            return member.heartbeat_pause
+            # It reports no coordinator, because the controller replaces a failed one.
+            return member.on_heartbeat_failed(group.coordinator, group.epoch)
         return RETRY_DELAY
 
     # Partitions.
 
+    def stop_denied(self) -> None:
+        """Stop reading the streams of patterns that the client may no longer read."""
+        for owned in self.member.owned.values():
+            if self._is_denied(owned):
+                owned.revoke()
+
+    def _is_denied(self, owned: OwnedPartition) -> bool:
+        may_read = self._cluster.patterns.may_read
+        return bool(self._patterns) and not may_read(self._client, self.member.group, owned.stream)
+
+    async def _wait_for_revocation(self, owned: OwnedPartition) -> None:
+        """Give the coordinator time to take away a stream that the client may not read."""
+        await trio.sleep(_DENIAL_RETRY_DELAY)
+        text = "group %s cannot read %s/%d; check that all servers have the same policy for client %s"
+        logger.warning(text, shown(self.member.group), *owned.key, shown(self._client))
+
+    async def _own(self, owned: OwnedPartition, reading: trio.CancelScope) -> None:
+        """Read a partition until it is revoked, and hand it over. If it stays assigned, it starts again."""
+        with reading:
+            if not owned.revoked:  # a session may resume with a revoked partition
+                await self._read(owned)
+        owned.revoke()
+        await self._take_from_client(owned)
+        backoff = ExponentialBackoff(_FIRST_RETRY_DELAY, _MAX_RETRY_DELAY)
+        while owned.needs_storing and owned in await self._storing.ask():  # noqa: ASYNC110 (a retry)
+            await trio.sleep(backoff.next_delay())
+        self.member.release(owned)
+        self._waiting.cancel()
+
     async def _read(self, owned: OwnedPartition) -> None:
         await self._period.reported.wait()
-        feed = PartitionFeed(owned, self._cluster, self._responses, self._settings.streams, self._filter)
+        if self._is_denied(owned):
+            await self._wait_for_revocation(owned)
+            return
+        feed = self._feed_of(owned)
         try:
-            await feed.run()
+            with self._pauses.covering(owned, feed):
+                await feed.run()
         except RpcFailedError as error:
-            self._fail(error)
+            is_matched = owned.stream not in self._settings.streams
+            if is_matched and error.status.status_code is StatusCode.PERMISSION_DENIED:
+                await self._wait_for_revocation(owned)
+                return
+            self._on_read_error(error)
             await trio.sleep_forever()
         finally:
             if feed.is_announced:
                 self._announced.add(owned)
         await trio.sleep(RETRY_DELAY)  # a revocation usually follows, and ends this early
 
-    async def _hand_over(self, owned: OwnedPartition) -> None:
+    def _feed_of(self, owned: OwnedPartition) -> PartitionFeed:
+        return PartitionFeed(owned, self._cluster, self._responses, self._settings.streams, self._filter)
+
+    def _on_read_error(self, error: RpcFailedError) -> None:
+        self._fail(error)
+
+    async def _take_from_client(self, owned: OwnedPartition) -> None:
         if owned in self._announced:
             self._announced.remove(owned)
             await self._responses.announce(ConsumeResponse.REVOKED, owned)
-        backoff = ExponentialBackoff(_FIRST_RETRY_DELAY, _MAX_RETRY_DELAY)
-        while owned.needs_storing and owned in await self._storing.ask():  # noqa: ASYNC110 (a retry)
-            await trio.sleep(backoff.next_delay())
+            self._responses.forget(owned.position)
 
     # Positions.
 
@@ -337,14 +447,32 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
         while True:
             if not was_failing:
                 await self._responses.advanced.wait()
-            if (error := await self._store_all()) is not None and not was_failing:
+            error = next(iter((await self._store_all()).values()), None)
+            if error is not None and not was_failing:
                 text = "positions of group %s are not stored yet: %s"
                 logger.warning(text, shown(self.member.group), error.status.status_message)
             was_failing = error is not None
             await trio.sleep(CHECKPOINT_INTERVAL)
 
-    async def _store_all(self) -> RpcFailedError | None:
-        """Store all positions, with retries during a failover, and return the first error."""
+    async def _confirm_commits(self) -> None:
+        """Store the positions whenever the client asks for that, and answer it."""
+        while True:
+            await self._confirmation_wanted.wait()
+            count, partitions, self._to_confirm = self._confirmations, self._to_confirm, set()
+            for owned, error in (await self._store_all()).items():
+                if not owned.lost:
+                    self._fail(error, 0)
+                    return
+            lost = sorted(owned.key for owned in partitions if owned.lost and owned.position.is_newer)
+            names = [PartitionName(stream=stream, partition=partition) for stream, partition in lost]
+            for _ in range(count):
+                self._responses.answer(ConsumeResponse(kind=ConsumeResponse.STORED, lost=names))
+            self._confirmations -= count
+            if self._failure is not None:
+                self._changed.set()
+
+    async def _store_all(self) -> dict[OwnedPartition, RpcFailedError]:
+        """Store all positions, with retries during a failover, and return the errors."""
         backoff = ExponentialBackoff(_FIRST_RETRY_DELAY, _MAX_RETRY_DELAY)
         give_up_at = trio.current_time() + _FAILOVER_TIMEOUT
         errors = await self._storing.ask()
@@ -352,7 +480,7 @@ class ConsumeCall(MemberLoop[RpcFailedError]):
             await trio.sleep(backoff.next_delay())
             lost = {owned: error for owned, error in errors.items() if owned.lost and not is_temporary(error)}
             errors = lost | await self._storing.ask()
-        return next(iter(errors.values()), None)
+        return errors
 
     async def _store_changed(self) -> dict[OwnedPartition, RpcFailedError]:
         """Store the positions that have changed. Return the statuses that tell a client why some failed."""

@@ -21,6 +21,7 @@ from liftbridge.broker.forwarding.callers import USER_AGENT
 from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.groups.heartbeats import GroupHeartbeatHandler
+from liftbridge.broker.groups.patterns import PatternSubscriber
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests.router import RequestRouter
@@ -52,6 +53,7 @@ class LocalHandlers(NamedTuple):
     heartbeats: GroupHeartbeatHandler
     subscriptions: SubscriptionHandler
     forwarder: RpcForwarder
+    patterns: PatternSubscriber
 
 
 class ClusterCalls:
@@ -70,6 +72,7 @@ class ClusterCalls:
         self.request = request
         self.member = member
         self.followers = local.subscriptions.followers
+        self.patterns = local.patterns
         self._local = local
         self._requests = requests
         self._cursors = cursors

@@ -2,11 +2,15 @@
 
 A follower serves the member only while `serves_member` holds (`subscriptions/follower_reads.py`). Otherwise,
 and after any failure of the follower, the leader does, until a poll finds that a follower can take over.
+The leader also serves a group with members that are not cooperative. They lose a partition without handing it
+over, and only the leader can end their subscriptions.
 
 Invariants:
 - A new subscription continues after the last record that was sent, so the client notices no leader change.
 - Records that were read ahead for a slow member are read again after an erasure, a purge or a skip. So are
   those that arrive from another server afterwards, because they may have left it before the removal.
+- A pause cancels the subscription, which sends nothing meanwhile. The next one begins with the records that
+  the client has given back.
 - Records wait for their turn within the server's budget. The exception is a relayed message that exceeds its
   window, of which a call has one at a time.
 """
@@ -43,13 +47,14 @@ from liftbridge.protocol.names import FROM_OLDEST
 from liftbridge.protocol.reader_state import STATE_HEADER, ReaderState
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
+from liftbridge.util.wakeup import Wakeup
 
 _OVERLAP_DELAY = 0.5  # see `Member.may_overlap`
 _READONLY_POLL_INTERVAL = 5.0
 _FOLLOWER_POLL_INTERVAL = 1.0
 _PLACEMENT_POLL_INTERVAL = 10.0  # while no replica is nearer, which only a move or an election changes
 _RESTORE_POLL_INTERVAL = 1.0
-_FAILURES_BEFORE_WARNING = 20  # about 15 s of retries, which is longer than a failover
+FAILURES_BEFORE_WARNING = 20  # about 15 s of retries, which is longer than a failover
 
 logger = logging.getLogger("liftbridge.groups")
 
@@ -62,6 +67,25 @@ class PartitionFeed(PartitionFeedBase):
     Attributes:
         is_announced: whether the client was told of the assignment.
     """
+
+    __slots__ = (
+        "_avoids_followers_until",
+        "_backoff",
+        "_cluster",
+        "_failed_after",
+        "_failures",
+        "_filter",
+        "_follower_backoff",
+        "_follows",
+        "_is_paused",
+        "_member",
+        "_reader_state",
+        "_reading",
+        "_removals_at_start",
+        "_stream",
+        "_streams",
+        "is_announced",
+    )
 
     _stream: StreamRecord
     _owned: OwnedPartition
@@ -76,8 +100,10 @@ class PartitionFeed(PartitionFeedBase):
         only: SubscriptionFilter,
     ) -> None:
         fields = header_of(ConsumeResponse.RECORDS, owned).SerializeToString()
-        super().__init__(responses, owned, Tenure.GRANTED, fields, BATCH_BYTES)
+        super().__init__(responses, owned, Tenure.GRANTED, fields, BATCH_BYTES, Wakeup())
         self.is_announced = False
+        self._is_paused = False
+        self._reading = trio.CancelScope()
         self._member = cluster.member
         self._cluster = cluster
         self._streams = streams
@@ -94,7 +120,7 @@ class PartitionFeed(PartitionFeedBase):
         self._backoff = ExponentialBackoff(0.02, 1.0)
 
     @property
-    def deferred_readers(self) -> ResponseQueue:
+    def deferred_readers(self) -> ResponseQueue | None:
         return self._responses
 
     async def run(self) -> None:
@@ -102,17 +128,40 @@ class PartitionFeed(PartitionFeedBase):
 
         Raises RpcFailedError if the member cannot continue.
         """
+        if not await self._repeat(self._open):
+            return
+        while True:
+            while self._is_paused:
+                await self.changed.wait_next()
+            self._is_interrupted = False
+            with trio.CancelScope() as self._reading:
+                await self._repeat(self._subscribe)
+                return
+
+    def pause(self) -> None:
+        self._is_paused = self._is_interrupted = True
+        self._reading.cancel()
+
+    def resume(self) -> None:
+        self._is_paused = False
+        self.changed.wake()
+
+    def go_back(self, last: int) -> None:
+        """Continue after an earlier offset when the pause ends."""
+        self._last = last
+        self._owned.at_end = False
+
+    async def _repeat(self, attempt: Callable[[], Awaitable[None]]) -> bool:
+        """Repeat an attempt until it succeeds. Return False if the stream is deleted first."""
         while True:
             try:
-                if not self.is_announced:
-                    await self._open()
-                await self._subscribe()
+                await attempt()
             except RpcFailedError as error:
                 failure = error.with_traceback(None)  # which would keep records in memory
             else:
-                return
+                return True
             if failure.status.status_code is StatusCode.NOT_FOUND:
-                return
+                return False
             await self._recover(failure)
 
     async def _open(self) -> None:
@@ -120,7 +169,7 @@ class PartitionFeed(PartitionFeedBase):
         await self._cluster.controller.wait_current()
         for attempt in itertools.count():
             if (stream := self._cluster.controller.state.streams.get(owned.stream)) is None:
-                raise _deleted_error(owned)
+                raise deleted_error(owned)
             self._stream = stream
             if stream.mirror or not is_unfinished(stream):
                 break
@@ -134,6 +183,10 @@ class PartitionFeed(PartitionFeedBase):
             await trio.sleep(_OVERLAP_DELAY)
             await self._fetch_position()
         self.is_announced = True
+        await self._announce()
+
+    async def _announce(self) -> None:
+        owned = self._owned
         if (start := await self._responses.announce(ConsumeResponse.ASSIGNED, owned)) is not None:
             self._last = owned.start_at(start)
             self._responses.advanced.set()
@@ -160,7 +213,7 @@ class PartitionFeed(PartitionFeedBase):
             self._reader_state = ""
         elif is_temporary(error) and not isinstance(error, CutOffError):  # another server may do better
             self._failures += 1
-            if self._failures == _FAILURES_BEFORE_WARNING:
+            if self._failures == FAILURES_BEFORE_WARNING:
                 text = "group %s cannot read %s/%d, and keeps trying: %s"
                 logger.warning(text, shown(self._member.group), *self._owned.key, error.status.status_message)
             await trio.sleep(self._backoff.next_delay())
@@ -296,7 +349,7 @@ class PartitionFeed(PartitionFeedBase):
         self._reader_state = str(dict(headers).get(STATE_HEADER, ""))
         state = ReaderState.decode(self._reader_state)
         if state is not None and state.stream_id != self._stream.stream_id.int:
-            raise _deleted_error(self._owned)
+            raise deleted_error(self._owned)
 
     async def read_local(self, headers: Metadata, batches: AsyncIterator[EncodedGrpcMessages]) -> None:
         await anext(batches)  # the handshake
@@ -340,6 +393,8 @@ class PartitionFeed(PartitionFeedBase):
         responses = self._responses
         cutter = BatchCutter()
         while cutter.position < size:
+            while self._has_its_share():
+                await self.changed.wait_next()
             async with responses.turn:
                 max_records = await responses.wait_for_room()
                 frames = await load()
@@ -366,8 +421,6 @@ class PartitionFeed(PartitionFeedBase):
         return partition.erasures, partition.purged, stream.skips
 
     def _send_next(self, cutter: BatchCutter, frames: memoryview, max_records: int) -> None:
-        owned = self._owned
-        responses = self._responses
         if not self._may_send():  # that can change while the frames are loaded
             return
         message = cutter.take(frames, max_records, BATCH_BYTES)
@@ -377,13 +430,19 @@ class PartitionFeed(PartitionFeedBase):
         elif (batch := api_pb2.RecordBatch.FromString(message[PREFIX_SIZE:])).skipped:
             self._check_continues(batch.offset + 1)  # a report may end at the last record that was sent
             self._last = batch.offset
-            responses.advance(owned.position, batch.offset)
-        elif batch.offset > (first_missing := max(self._last + 1, 0)):
-            gap = header_of(ConsumeResponse.GAP, owned)
-            gap.gapFirst = first_missing
-            gap.gapNext = batch.offset
-            responses.add(gap)
-            self._last = batch.offset - 1
+            self._skip_to(batch.offset)
+        elif batch.offset > max(self._last + 1, 0):
+            self._send_gap(batch.offset)
+
+    def _skip_to(self, offset: int) -> None:
+        self._responses.advance(self._owned.position, offset)
+
+    def _send_gap(self, next_offset: int) -> None:
+        gap = header_of(ConsumeResponse.GAP, self._owned)
+        gap.gapFirst = max(self._last + 1, 0)
+        gap.gapNext = next_offset
+        self._responses.add(gap)
+        self._last = next_offset - 1
 
     def _check_continues(self, offset: int) -> None:
         if offset <= self._last:
@@ -406,5 +465,5 @@ class _RelayOutlet:
         return is_current and self._feed.send_at_once(data)
 
 
-def _deleted_error(owned: OwnedPartition) -> RpcFailedError:
+def deleted_error(owned: OwnedPartition) -> RpcFailedError:
     return rpc_error(Reason.STREAM_DELETED, f"stream {shown(owned.stream)} was deleted")

@@ -20,6 +20,7 @@ from liftbridge.broker.groups.consume.call import (
 )
 from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, LocalHandlers
 from liftbridge.broker.groups.consume.leases import LeaseRenewer
+from liftbridge.broker.groups.consume.session import SessionCall
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.periodic import Ticker
 from liftbridge.broker.services import ServiceRegistry
@@ -61,6 +62,12 @@ class ConsumeHandler:
         self._local = local
         self._calls: dict[ConsumeCall, None] = {}
         self._is_stopping = False
+        if self._access.authorizer is not None:
+            self._access.authorizer.on_change.append(self._stop_denied)
+
+    def _stop_denied(self) -> None:
+        for call in self._calls:
+            call.stop_denied()
 
     async def serve(self, requests: AsyncIterator[api_pb2.ConsumeRequest], request: RpcRequest) -> None:
         """Serve one call. Raises RpcFailedError and MetadataError."""
@@ -71,7 +78,8 @@ class ConsumeHandler:
             raise invalid("the first request of Consume needs `open`")
         with ExitStack() as stack:
             authorizer = self._access.authorizer
-            if authorizer and (on_end := await authorizer.admit_first(request.context, first, request.abort)):
+            named = self._without_patterns(first.open)
+            if authorizer and (on_end := await authorizer.admit_first(request.context, named, request.abort)):
                 stack.callback(on_end)
             if self._is_stopping:
                 raise stopping_error()
@@ -79,12 +87,20 @@ class ConsumeHandler:
             cluster = ClusterCalls(
                 self._controller, self._requests, self._cursors, self._local, request, member
             )
-            call = ConsumeCall(
+            call = (SessionCall if first.open.HasField("session") else ConsumeCall)(
                 first.open, _filter_of(first.open), self._groups, self._leases, self._ticker, cluster
             )
             self._calls[call] = None
             stack.callback(self._calls.pop, call)
-            await call.run(requests)
+            await call.run(first, requests)
+
+    def _without_patterns(self, settings: api_pb2.ConsumeOpen) -> api_pb2.ConsumeRequest:
+        """Return what the call is authorized for. The streams of a pattern are authorized one by one."""
+        wildcards = set(self._local.patterns.wildcards(settings.streams))
+        names = [name for name in settings.streams if name not in wildcards]
+        return api_pb2.ConsumeRequest(
+            open=api_pb2.ConsumeOpen(groupId=settings.groupId, consumerId=settings.consumerId, streams=names)
+        )
 
     async def drain(self) -> None:
         """End all calls once their records are committed, so that a restart repeats none."""
@@ -103,6 +119,11 @@ def _member_of(settings: api_pb2.ConsumeOpen) -> Member:
         raise invalid("a group starts at NEW_ONLY, EARLIEST, LATEST, an OFFSET or a TIMESTAMP")
     if start.position == api_pb2.NEW_ONLY and (start.offset or start.timestamp):
         raise invalid("start has an offset or a timestamp, so set its position to OFFSET or TIMESTAMP")
+    if settings.HasField("session"):
+        if not (settings.consumerId and settings.session.instance):
+            raise invalid("a session needs a consumerId and an instance")
+        timeout = settings.timeoutMs / 1000 or DEFAULT_TIMEOUT
+        return Member(settings.groupId, settings.consumerId, settings.session.instance, start, timeout)
     consumer = settings.consumerId or secrets.token_urlsafe(16)
     return Member(settings.groupId, consumer, secrets.token_urlsafe(12), start, HANDOVER_TIMEOUT_MS / 1000)
 

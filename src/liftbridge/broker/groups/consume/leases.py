@@ -121,7 +121,7 @@ class LeaseRenewer:
             if not member.has_lease(now) or (renewed is not None and index not in renewed):
                 settled.unsettled.set()
             elif renewed and settled in self._by_group.get(member.group, ()):
-                member.on_renewed(sent, now)
+                member.on_renewed(sent)
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         for group_id in changed_groups(self._state, index, operation, outcome):

@@ -1,16 +1,17 @@
 """The numbered responses of a `Consume` call, from their sending to their commit.
 
 Invariants:
-- A position advances only when the client has committed that response.
+- A position advances only over records that the client has committed, by their response or by `positions`.
+- Records that were given back are no longer among the responses, so no later commit covers them.
 - Only `send_all` waits for the client's connection, so a revocation never cancels a response halfway.
 - Records are added only when all earlier responses are sent, so at most one response with records waits.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Iterable
-from itertools import takewhile
+from collections.abc import Callable, Container, Iterable, Set
 
 import trio
 
@@ -19,11 +20,13 @@ from liftbridge.native._replication import ResponseQueueBase, UncommittedRespons
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcRequest
 from liftbridge.proto.api_pb2 import ConsumeRequest, ConsumeResponse
 from liftbridge.protocol.group_member import Member
-from liftbridge.protocol.group_partitions import OwnedPartition
+from liftbridge.protocol.group_partitions import OwnedPartition, Position
 from liftbridge.protocol.group_window import WorkWindow
-from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE
+from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
 from liftbridge.protocol.metadata_errors import invalid
 from liftbridge.util.wakeup import Wakeup
+
+VERSION = 1  # see `ConsumeResponse.version`
 
 
 class ResponseQueue(ResponseQueueBase):
@@ -40,24 +43,33 @@ class ResponseQueue(ResponseQueueBase):
         is_draining: whether no more records may be sent.
     """
 
+    __slots__ = ("_is_closed", "_progressed_at", "_queued", "_request", "assembly", "turn")
+
     window: WorkWindow
     advanced: Wakeup
     room: Wakeup
     _unsent: deque[EncodedGrpcMessages]
 
-    def __init__(self, request: RpcRequest, member: Member, window: WorkWindow) -> None:
+    def __init__(self, request: RpcRequest, member: Member, window: WorkWindow, handlers: int) -> None:
         now = trio.lowlevel.current_clock().current_time
-        super().__init__(request.outlet, member, window, now, Wakeup(), Wakeup())
+        super().__init__(request.outlet, member, window, handlers, now, Wakeup(), Wakeup())
         self.turn = trio.StrictFIFOLock()
         self.assembly = trio.Lock()
         self._request = request
         self._is_closed = False
+        self._progressed_at = -math.inf  # when a part of the oldest response was last committed
         self._queued = Wakeup()
 
     @property
     def waiting_since(self) -> float | None:
         """Since when the client has made no progress although it has responses, or None if it has none."""
-        return max(self._committed_at, self._uncommitted[0].sent_at) if self._uncommitted else None
+        if not self._uncommitted:
+            return None
+        return max(self._committed_at, self._progressed_at, self._uncommitted[0].sent_at)
+
+    @property
+    def unsent(self) -> int:
+        return len(self._unsent)
 
     def describe_oldest(self) -> str:
         oldest = self._uncommitted[0]
@@ -65,7 +77,7 @@ class ResponseQueue(ResponseQueueBase):
         if not oldest.records:
             return f"a {ConsumeResponse.Kind.Name(header.kind)} response"
         return (
-            f"a response with {oldest.records} record(s) up to offset {next(iter(oldest.progress.values()))} "
+            f"a response with {oldest.records} record(s) up to offset {oldest.last} "
             f"of partition {header.partition} of stream {shown(header.stream)}"
         )
 
@@ -73,7 +85,13 @@ class ResponseQueue(ResponseQueueBase):
 
     def add(self, notice: ConsumeResponse) -> UncommittedResponse:
         """Send a response without records."""
+        notice.version = VERSION
         return self.send(notice.SerializeToString(), EMPTY_MESSAGE, 0)
+
+    def answer(self, response: ConsumeResponse) -> None:
+        """Send the answer to a request, which has no id and needs no commit."""
+        response.version = VERSION
+        self._write(message_frame(response.SerializeToString()))
 
     def _send_later(self, frame: bytes) -> None:
         self._unsent.append(EncodedGrpcMessages(frame))
@@ -115,17 +133,93 @@ class ResponseQueue(ResponseQueueBase):
 
     def commit(self, request: ConsumeRequest) -> None:
         """Apply a request that `take_commits` has left. Raises MetadataError if it is invalid."""
-        if request.HasField("open"):
-            raise invalid("only the first request of Consume has `open`")
         if request.commit > self._last_id:
             raise invalid(
                 f"commit is {request.commit}, but the last response of this call has the id {self._last_id}"
             )
+        ids = set(request.notices)
+        notices = (
+            {each for each in self._uncommitted if each.id in ids and not each.records} if ids else set()
+        )
         if request.starts:
-            _record_starts(
-                request, takewhile(lambda response: response.id <= request.commit, self._uncommitted)
-            )
+            committed = (each for each in self._uncommitted if each.id <= request.commit or each in notices)
+            _record_starts(request, committed)
+        if request.positions:
+            self._commit_positions(request)
         self._apply([request.commit])
+        self._remove({each for each in notices if each.id > request.commit})
+
+    def _commit_positions(self, request: ConsumeRequest) -> None:
+        """Advance partitions within their uncommitted responses, and remove those that are done."""
+        offsets = {(each.stream, each.partition): each.offset for each in request.positions}
+        handled: dict[Position, int] = {}
+        done = set()
+        first_positions: dict[tuple[str, int], Position] = {}
+        for response in self._uncommitted:
+            if response.feed is None or (key := response.feed._owned.key) not in offsets:
+                continue
+            # After a log has lost messages, its offsets repeat with another `Position`.
+            is_meant = first_positions.setdefault(key, response.position) is response.position
+            last = min(offsets[key] - 1, response.last)
+            if not is_meant or last <= max(response.after, -1):
+                continue
+            handled[response.position] = last
+            if response is self._uncommitted[0] and last > response.position.handled:
+                self._progressed_at = trio.current_time()
+            if last == response.last and response.id > request.commit:
+                done.add(response)
+        for position, last in handled.items():
+            position.handled = max(position.handled, last)
+            self.advanced.set()
+        self._forget_progress(lambda position, offset: position in handled and offset <= handled[position])
+        for response in done:
+            self._measure_alone(response)
+        self._remove(done)
+
+    def give_back(self, keys: Container[tuple[str, int]]) -> dict[tuple[str, int], int]:
+        """Remove the uncommitted records of partitions. Return the offset after which each continues."""
+        returned = [each for each in self._uncommitted if each.feed and each.feed._owned.key in keys]
+        continues_after: dict[tuple[str, int], int] = {}
+        kept: dict[Position, int] = {}
+        for response in returned:
+            assert response.feed is not None
+            if response.position not in kept:
+                is_begun = response.position.handled > max(response.after, -1)
+                kept[response.position] = response.position.handled if is_begun else response.after
+                if response.position is response.feed._owned.position:
+                    continues_after[response.feed._owned.key] = kept[response.position]
+        self._forget_progress(lambda position, offset: position in kept and offset > kept[position])
+        self._remove(set(returned))
+        return continues_after
+
+    def forget(self, position: Position) -> None:
+        """Let no later commit move a position, whose partition another member may read meanwhile."""
+        self._forget_progress(lambda each, _: each is position)
+
+    def _forget_progress(self, is_void: Callable[[Position, int], bool]) -> None:
+        for response in self._uncommitted:
+            for position in [each for each, offset in response.progress.items() if is_void(each, offset)]:
+                del response.progress[position]
+
+    def _remove(self, removed: Set[UncommittedResponse]) -> None:
+        """Remove responses out of order. What filters have skipped after them then waits for earlier ones."""
+        if not removed:
+            return
+        if self._uncommitted[0] in removed:
+            self._committed_at = trio.current_time()
+        responses = list(self._uncommitted)
+        self._uncommitted.clear()
+        for response in responses:
+            if response in removed:
+                if response.records:
+                    self._release(response)
+                if response.committed is not None:
+                    response.committed.set()
+                for position, offset in response.progress.items():
+                    self.advance(position, offset)
+            else:
+                self._uncommitted.append(response)
+        self.use_room()
 
 
 def _record_starts(request: ConsumeRequest, committed: Iterable[UncommittedResponse]) -> None:

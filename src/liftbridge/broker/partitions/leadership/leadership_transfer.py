@@ -7,7 +7,7 @@ The leader does this itself, for a batch of partitions at a time, because only i
    later ones the new leader, so the order of each publisher is preserved.
 3. The leader stops storing messages, and waits until all stored ones are committed and acked.
 4. The leader proposes its successor to the controller, and holds messages that arrive in the meantime for
-   that successor (`broker/replication/held_messages.py`).
+   that successor (`broker/partitions/intake/held_messages.py`).
 
 When a server applies that change, `ReplicaManager.on_operation` (`partitions/replicas.py`) ends its replica's
 old role, and the replica's task (`partitions/lifecycle.py`) begins the new one. `LaneSupervisor`
@@ -49,17 +49,18 @@ from contextlib import asynccontextmanager, suppress
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
+from liftbridge.broker.partitions.copies.copier import NatsCopier
+from liftbridge.broker.partitions.intake import leader_intake
+from liftbridge.broker.partitions.intake.held_messages import HeldMessageBuffer
+from liftbridge.broker.partitions.intake.nats_intake import NatsIntake
+from liftbridge.broker.partitions.intake.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
 from liftbridge.broker.partitions.nats.publisher import NatsPublisher
-from liftbridge.broker.partitions.replica import leader_intake
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
-from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replicas import ReplicaManager
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.followers import PartitionFollowerTracker
 from liftbridge.broker.replication.handover import POLL_INTERVAL, Handover
-from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
@@ -88,12 +89,16 @@ COMMIT_TIMEOUT = 1.0
 # The total timeout for leadership transfers during a shutdown. It must be long enough for a dead replica to
 # leave the ISR, because messages that are still uncommitted when it expires are rejected.
 SHUTDOWN_TRANSFER_TIMEOUT = 4.0
+# Longer than a connection needs to notice that NATS is silent.
+NATS_TIMEOUT = 6.0
 # How often a server checks whether it leads a partition with holes.
 HOLES_POLL_INTERVAL = 0.5
 
 TRANSFERS_REMEMBERED = 256
 # The maximum number of partitions for which a server blocks publishers when it shuts down.
 MAX_BLOCKED_PARTITIONS = 10_000
+# How long a transfer waits for the copies for NATS, so that the successor repeats none. It sends the rest.
+COPIES_TIMEOUT = 0.2
 
 _Propose = Callable[[ChangeLeadersOperation], Awaitable[object]]
 
@@ -116,6 +121,7 @@ class LeadershipTransfer:
         led: Mapping[PartitionKey, PartitionFollowerTracker],
         held_messages: HeldMessageBuffer,
         publisher: NatsPublisher,
+        copier: NatsCopier,
         ingest: NatsConnection,
         requests: RequestRouter,
         chooser: SuccessorChooser,
@@ -127,6 +133,7 @@ class LeadershipTransfer:
         self._led = led
         self._held_messages = held_messages
         self._publisher = publisher
+        self._copier = copier
         self._ingest = ingest
         self._requests = requests
         self._turn = trio.Lock()
@@ -189,6 +196,15 @@ class LeadershipTransfer:
             if ready := [change for change in ready if not self._is_outdated(change)]:
                 await self._transfer_batch(ready, 0, force=True, propose=self._controller.submit)
 
+    def need_nats(self, changes: Iterable[LeaderChange]) -> list[LeaderChange]:
+        """Return the changes of those partitions that record NATS traffic, or send copies there."""
+        return [
+            change
+            for change in changes
+            if (partition := self._replicas.replica((change.stream_id, change.partition))) is not None
+            and partition.intake.needs_nats
+        ]
+
     def followers_of(self, changes: Iterable[LeaderChange]) -> Iterator[PartitionFollowerTracker]:
         """Return the followers of those partitions that this server is leading."""
         return filter(None, (self._led.get((change.stream_id, change.partition)) for change in changes))
@@ -214,7 +230,7 @@ class LeadershipTransfer:
     async def _transfer(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
         """Transfer a batch of leaderships, after any transfer that is in progress.
 
-        Without `force`, give up if NATS does not answer, or the messages are not committed, within `seconds`.
+        Without `force`, give up if NATS is slow, or the messages are not committed within `seconds`.
         """
         async with self._turn:
             began = trio.current_time()
@@ -223,6 +239,12 @@ class LeadershipTransfer:
                     await self._wait_taken_over(change)
             if waiting.cancelled_caught and not force:
                 logger.info("leaderships were not transferred: this server is still taking them over")
+                return
+            # If NATS has just begun to hang, this finds out while no publisher is blocked.
+            with trio.move_on_after(COMMIT_TIMEOUT if force else NATS_TIMEOUT) as flushing:
+                await self._ingest.responds()
+            if flushing.cancelled_caught and not force:
+                logger.info("leaderships were not transferred: NATS is too slow")
                 return
             changes = await self._chooser.revise(changes, is_stopping=force)
             await self._standbys.wait_listening(
@@ -276,10 +298,23 @@ class LeadershipTransfer:
                     if waiting.cancelled_caught:
                         logger.info("some messages of partitions that get a new leader are not committed")
                     if force or not waiting.cancelled_caught:
+                        changes = await self._wait_copied(changes, seconds, force=force)
                         await self._propose_successors(changes, propose)
                 finally:
                     for _, intake in held:
                         leader_intake.resume(intake)
+
+    async def _wait_copied(
+        self, changes: Sequence[LeaderChange], seconds: float, *, force: bool
+    ) -> list[LeaderChange]:
+        """Wait for the copies for NATS. Without `force`, return only the changes that would drop none."""
+        keys = {change: (change.stream_id, change.partition) for change in changes}
+        dropping = [change for change in changes if self._copier.drops_copies(change.leader)]
+        await self._copier.drain(keys.values(), seconds if dropping else min(seconds, COPIES_TIMEOUT))
+        late = [change for change in dropping if not force and self._copier.will_send(keys[change])]
+        if late:
+            logger.info("leaderships were not transferred to release 0.9.0: NATS is still owed copies")
+        return [change for change in changes if change not in late]
 
     async def _propose_successors(self, changes: Sequence[LeaderChange], propose: _Propose) -> None:
         """Propose the changes that lose no acked message, and wait until the successors have taken over."""
@@ -296,7 +331,8 @@ class LeadershipTransfer:
         finally:
             for followers in self.followers_of(changes):
                 followers.revoke_replacement()
-        with trio.move_on_after(self._held_messages.timeouts.transfer_start):
+        # Without NATS, a successor may need long to ask for them, and its gRPC calls do not wait for that.
+        with trio.move_on_after(self._held_messages.timeouts.transfer_start if self._ingest.is_intact else 0):
             await self._held_messages.taken((change.stream_id, change.partition) for change in changes)
 
     def _hold(self, key: PartitionKey) -> tuple[LeaderRole, NatsIntake] | None:

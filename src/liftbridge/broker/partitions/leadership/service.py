@@ -11,9 +11,9 @@ from functools import partial
 from liftbridge.broker.cluster.health.monitor import HealthService
 from liftbridge.broker.cluster.service import ClusterService
 from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.partitions.intake.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.leadership.cut_off import mark_cut_off
 from liftbridge.broker.partitions.leadership.leadership_transfer import LeadershipTransfer
-from liftbridge.broker.partitions.leadership.standby_coordinator import StandbyCoordinator
 from liftbridge.broker.partitions.leadership.successor_choice import SuccessorChooser
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.replication.service import ReplicationService
@@ -45,7 +45,7 @@ class LeadershipService(BaseServerService):
         self.standbys = StandbyCoordinator(
             services[ClusterService],
             services[ConnectionService].streams,
-            replication.held_messages,
+            partitions.held_messages,
             replicas,
             partitions.intakes,
             partitions.restorer,
@@ -55,8 +55,9 @@ class LeadershipService(BaseServerService):
             replicas,
             self.standbys,
             replicator.led,
-            replication.held_messages,
+            partitions.held_messages,
             partitions.publisher,
+            partitions.copier,
             services[ConnectionService].streams,
             cluster.requests,
             SuccessorChooser(cluster, replicas, replication.repairer),

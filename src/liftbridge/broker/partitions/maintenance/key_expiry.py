@@ -209,6 +209,4 @@ def _table_of(partition: PartitionReplica) -> KeyTable | None:
 
 
 def _may_append(partition: PartitionReplica, leader: LeaderRole, table: KeyTable) -> bool:
-    return (
-        partition.state is ReplicaState.LEADING and _table_of(partition) is table and leader.stores_messages
-    )
+    return partition.state is ReplicaState.LEADING and _table_of(partition) is table and leader.may_append

@@ -1,6 +1,4 @@
-"""The traffic between partitions and NATS.
+"""The messages that gRPC calls publish through NATS. `intake` receives messages, and `copies` sends copies.
 
-`ingest.py` receives messages and `publisher.py` sends them. `direct_paths.py` decides which messages reach
-their leader without passing through NATS, `nats_copies.py` sends their copies, and `interest.py` drops those
-that nobody would receive. `acks.py` sends acks, and `held_back.py` reports slow subscribers.
+`publisher.py` sends the messages, and `direct_paths.py` knows which leaders get theirs without NATS.
 """

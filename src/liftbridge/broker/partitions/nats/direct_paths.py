@@ -1,45 +1,36 @@
 """Registers the leaders that store messages directly, and knows which streams record a subject.
 
-A leader stores the messages of gRPC clients without the trip through NATS (`native/wire/part_receiver.pxi`),
-and NATS gets copies (`nats_copies.py`). A copy carries a mark that identifies the partition, and every
-current or future leader of that partition drops it. This holds even if the message was lost in a leader
-change, because it may have been resent.
+A leader gets the messages of gRPC clients through lanes, without a trip through NATS
+(`native/wire/part_receiver.pxi`).
 
 Tests: tests/system/server/test_server_direct.py, tests/system/clustering/test_direct_publishing.py.
 """
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 
-from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.native._wire import (
     BatchCommitter,
-    InterestWatcherBase,
     Part,
     PartAppender,
-    PartitionCopier,
     PlainNatsRoute,
+    ReadCycle,
     RouteTable,
     StreamRoute,
-    copy_mark,
 )
 
 MAX_DELETED_STREAMS = 1000
 
 
 class DirectPublishRegistry:
-    """The registry of direct paths, on which this server stores publishes without a round trip
-    through NATS."""
+    """The leaders to which lanes can deliver, and an index of the subjects of all streams."""
 
-    def __init__(self, routes: RouteTable, copies: NatsRepublishQueue, interest: InterestWatcherBase) -> None:
-        self._interest = interest
+    def __init__(self, routes: RouteTable, read_cycle: ReadCycle) -> None:
+        self._read_cycle = read_cycle
         self._routes = routes
-        self.copies = copies
         self._index = SubjectIndex()
         self._streams: dict[str, StreamRecord] = {}  # as they were indexed
         self.deleted_ids: dict[str, bytes] = {}  # of the most recently deleted streams, by name
@@ -57,27 +48,15 @@ class DirectPublishRegistry:
             if len(self.deleted_ids) > MAX_DELETED_STREAMS:
                 del self.deleted_ids[next(iter(self.deleted_ids))]
 
-    def twins(self, stream: StreamRecord, partition_id: int) -> list[tuple[StreamRoute, int]]:
-        """Return the partitions of other streams whose subject is identical to that of this partition.
-
-        Each stores the messages of the others, and has to keep the order in which a publisher sent them.
-        """
-        subject = stream.partition_subject(partition_id)
-        return [
-            (route, other_id)
-            for route, other_id in self._routes_of(subject)
-            if (name := route.name.decode()) != stream.name
-            and self._streams[name].partition_subject(other_id) == subject
-        ]
-
-    def _is_shared(self, subject: str) -> bool:
-        return len(self.recorders(subject)) > 1
-
     def _routes_of(self, subject: str) -> Iterator[tuple[StreamRoute, int]]:
         """Yield the route and the id of each partition that records a subject."""
         for name, partition_id in dict.fromkeys(self._index.recorders(subject)):
             if (route := self._routes.get(name.encode())) is not None:
                 yield route, partition_id
+
+    def recording_partitions(self, subject: str) -> Iterator[tuple[str, int]]:
+        """Yield the stream and the id of each partition that records a subject, some of them repeatedly."""
+        return self._index.recorders(subject)
 
     def recorders(self, subject: str) -> list[str]:
         """Return the names of the streams that record a subject."""
@@ -107,10 +86,7 @@ class DirectPublishRegistry:
         confirm: Callable[[Callable[[bool], None]], None],
     ) -> PartAppender:
         """Register a new leader. `confirm` tells a callback whether it still leads."""
-        is_shared = partial(self._is_shared, stream.partition_subject(partition_id))
-        mark = copy_mark(stream.stream_id.bytes, partition_id)
-        copier = PartitionCopier(self.copies, self._interest, mark, secrets.randbits(64) | 1)
-        appender = PartAppender(self._routes, committer, copier, is_shared, confirm)
+        appender = PartAppender(self._read_cycle, committer, confirm)
         route = self._routes.get(stream.name.encode())
         if route is not None and route.stream_id == stream.stream_id.bytes:
             route.appenders[partition_id] = appender
@@ -123,15 +99,6 @@ class DirectPublishRegistry:
             del route.appenders[partition_id]
         appender.close()
 
-    def refuse_subject(self, subject: str, cause: str) -> None:
-        """Refuse the messages that are not stored yet and whose copies NATS has rejected on this subject."""
-        for route in dict(self._routes_of(subject)):
-            stream = self._streams[route.name.decode()]
-            for partition_id, appender in route.appenders.items():
-                # The plain copies of all partitions have the stream's subject.
-                if subject == stream.partition_subject(0 if route.plain else partition_id):
-                    appender.refuse_subject(cause)
-
     def mark_in_nats(self, subject: str) -> None:
         """Keep later messages in lanes from overtaking one that was just published on a subject."""
         for route, partition_id in self._routes_of(subject):
@@ -139,5 +106,5 @@ class DirectPublishRegistry:
 
     def unordered_parts(self, subject: str) -> list[Part]:
         """Return the parts in flight that a message on this subject could overtake, and so must wait for."""
-        lanes = (route.lanes.get(partition_id) for route, partition_id in self._routes_of(subject))
+        lanes = (route.lanes[partition_id] for route, partition_id in self._routes_of(subject))
         return [part for lane in lanes if lane is not None and (part := lane.last_unordered_part(None))]

@@ -1,8 +1,8 @@
 """The private subjects of streams with `nats-plain` or without `nats-copies`.
 
-For each gRPC publish to such a stream, NATS subscribers get either a plain message (`native/wire/plain.pxi`)
-or nothing. A plain message has no envelope, and so no key, ack inbox or partition. The full message, in its
-envelope, is therefore sent to the partition leader separately, on the private subject
+NATS subscribers of a stream with `nats-plain` get plain messages (`native/wire/plain.pxi`), which have no
+key, ack inbox or partition. `PublishToSubject` therefore sends the full message, in its envelope, to the
+partition leader separately, on the private subject
 `<namespace>.partition.<UUID of the stream>.<partition>.<subject>`. The leader stores it under `<subject>`.
 
 Invariant: no server publishes to a private subject before the partition leader has subscribed to

@@ -15,14 +15,12 @@ Tests: tests/system/server/test_server_publish.py.
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from liftbridge.broker.partitions.nats.direct_paths import DirectPublishRegistry
-from liftbridge.broker.partitions.nats.interest import InterestWatcher
-from liftbridge.broker.partitions.nats.nats_copies import NatsRepublishQueue
 from liftbridge.core.metadata.validation import shown
 from liftbridge.native._wire import AckRouter, PublishCall, PublishCallKind, RouteTable
-from liftbridge.net.nats.backlog import Traffic
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.traces import SubjectTracer
 from liftbridge.net.sockets import ReadCycle
@@ -37,8 +35,9 @@ class NatsPublisher:
     Attributes:
         router: has the open calls and the lanes, and passes the acks from NATS to their calls.
         routes: maps streams to subjects.
-        paths, copies: the direct paths to local leaders, and the NATS copies of messages that take them.
-        interest: drops the copies that nobody would receive.
+        paths: the direct paths to local leaders.
+        tracer: asks NATS who listens.
+        on_copy_refused: called with each subject that NATS refuses. `NatsCopier` sets it.
     """
 
     def __init__(self, connection: NatsConnection, namespace: str, read_cycle: ReadCycle) -> None:
@@ -47,11 +46,10 @@ class NatsPublisher:
         connection.on_lost = self._on_lost
         connection.refused_publishes.on_refused = self._on_refused
         self._refused: set[str] = set()  # subjects that NATS has refused in this read cycle
-        self.copies = NatsRepublishQueue(connection, read_cycle)
-        self.routes = RouteTable(self.copies)
-        self._tracer = SubjectTracer(connection, f"{namespace}.ack.{secrets.token_hex(11)}")
-        self.interest = InterestWatcher(self._tracer, read_cycle)
-        self.paths = DirectPublishRegistry(self.routes, self.copies, self.interest)
+        self.routes = RouteTable()
+        self.on_copy_refused: Callable[[str], None] = lambda _: None
+        self.tracer = SubjectTracer(connection, f"{namespace}.ack.{secrets.token_hex(11)}")
+        self.paths = DirectPublishRegistry(self.routes, read_cycle)
         prefix = f"{namespace}.ack.{secrets.token_hex(11)}"
         self._inboxes = f"{prefix}.*.*"
         self.router = AckRouter(prefix.encode())
@@ -59,11 +57,10 @@ class NatsPublisher:
     async def start(self) -> None:
         """Subscribe to the inboxes. Call this once, before the first call."""
         await self.connection.subscriptions.subscribe(self._inboxes, self.router)
-        await self._tracer.start()
+        await self.tracer.start()
 
     def _on_lost(self) -> None:
         """Fail all messages that are waiting for an ack, because the connection was lost."""
-        self.copies.lose()
         limit = self.connection.max_payload
         text = f"the message is larger than NATS accepts ({limit} bytes with its envelope, max_payload)"
         behind = "NATS has closed the connection because of another message, and has not read this one"
@@ -71,8 +68,9 @@ class NatsPublisher:
         self.router.lose("the server lost its connection to NATS before the ack came")
 
     def _on_refused(self, subject: str) -> bool:
-        if self._tracer.on_refused(subject):
+        if self.tracer.on_refused(subject):
             return True
+        self.on_copy_refused(subject)
         self._refused.add(subject)
         if not self._read_cycle.before_end(self._answer_refused):
             self._answer_refused()
@@ -87,28 +85,20 @@ class NatsPublisher:
                 f"NATS does not permit this server to publish to {shown(subject)}; "
                 "let its NATS user publish there"
             )
-            self.paths.refuse_subject(subject, text)
             self.router.refuse_subject(subject.encode(), text)
 
     def open(self, owner: CallOwner | None, kind: PublishCallKind) -> PublishCall:
         """Return a publish call with its own ack inbox. The caller must release it with `router.close`."""
         return self.router.open(owner, self.routes, self.connection.writer, kind)
 
-    async def feed(self, call: PublishCall, frames: memoryview) -> int:
-        """Wait for space in the send buffer, then call `PublishCall.feed`."""
-        await self.connection.wait_room()
+    def feed(self, call: PublishCall, frames: memoryview) -> int:
+        """Call `PublishCall.feed` in a read cycle."""
         with self._read_cycle:
             return call.feed(frames)
 
     async def published(self) -> None:
-        """Wait until NATS has all messages that this server has published through it so far.
+        """Wait until NATS has the messages that this server has published through it so far.
 
-        This does not cover the copies of parts that still wait for their turn. Raises NatsUnavailableError.
+        Raises NatsUnavailableError.
         """
-        self.connection.pacer.send_waiting(Traffic.MESSAGES)  # their calls keep these to about a turn
         await self.connection.flush()
-
-    async def drain(self) -> None:
-        """Wait until NATS has all copies, at a shutdown."""
-        self.connection.pacer.send_waiting(Traffic.MESSAGES)
-        await self.copies.drain()

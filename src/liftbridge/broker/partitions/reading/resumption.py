@@ -22,7 +22,13 @@ from liftbridge.core.epochs import Epochs, agreed_end, ends_of
 from liftbridge.log import Log
 from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.reader_state import DELETIONS_REMOVED_HEADER, MAX_EPOCHS, STATE_HEADER, ReaderState
+from liftbridge.protocol.reader_state import (
+    DELETIONS_REMOVED_HEADER,
+    MAX_EPOCHS,
+    MOVED_START_HEADER,
+    STATE_HEADER,
+    ReaderState,
+)
 from liftbridge.protocol.reasons import Reason
 
 
@@ -64,6 +70,8 @@ def response_headers(
     is_new = not request.readerState and _has_start_offset(request)
     if is_new and request.startOffset < partition.metadata.deletions.removed:
         return state, (DELETIONS_REMOVED_HEADER, "1")
+    if is_new and request.startPosition == api_pb2.OFFSET and subscription.start < request.startOffset:
+        return state, (MOVED_START_HEADER, str(subscription.start))
     return (state,)
 
 

@@ -14,7 +14,7 @@ import logging
 from functools import partial
 
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
-from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
+from liftbridge.broker.partitions.intake.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.replication.fetcher import ReplicaFetcher

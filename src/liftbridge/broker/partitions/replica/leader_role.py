@@ -33,9 +33,9 @@ import trio
 from liftbridge._log import CopiedMessages
 from liftbridge.broker.datadir.free_space import write_trial
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory, log_problem
-from liftbridge.broker.partitions.replica import intake_events, leader_intake
+from liftbridge.broker.partitions.intake import intake_events, leader_intake
+from liftbridge.broker.partitions.intake.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.mirror_progress import MirrorProgress
-from liftbridge.broker.partitions.replica.nats_intake import NatsIntake
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
 from liftbridge.broker.partitions.replica.role import ReplicaRole
 from liftbridge.broker.replication.followers import PartitionFollowerTracker
@@ -108,12 +108,11 @@ class LeaderRole(ReplicaRole):
             log=self._log.writer,
             space=replica.space,
             ingest=services.ingest,
-            acks=replica.acks,
             clock=services.clock,
         )
         self.followers: PartitionFollowerTracker | None = None
         self.synced = self.committer.synced
-        self.commit_replicated = self.committer.commit_replicated
+        self.commit_replicated = self.committer.commit
         self._timer: trio.CancelScope | None = None  # its deadline completes the batch
         self._counted = -1  # the message count at the last call of `shrink_buffers`
         self._ids_dropped = self._log.deduplication.dropped
@@ -150,7 +149,6 @@ class LeaderRole(ReplicaRole):
 
     def apply_metadata(self, metadata: PartitionRecord) -> None:
         """Apply changed partition metadata. Raises the same errors as the constructor."""
-        self._direct_path.copier.send_held()  # no copy of an erased message may leave after its erasure
         if self.followers is not None:
             self.followers.apply_metadata(metadata)
         elif len(metadata.replicas) > 1:
@@ -188,7 +186,6 @@ class LeaderRole(ReplicaRole):
 
     def stop(self, cause: str, reason: Reason) -> None:
         """Stop storing, and send negative acks for all unacknowledged and all future messages."""
-        self._direct_path.copier.send_held()
         self.committer.end()
         self._sink.checker.readonly = True
         self._sink.checker.refusal = reason, cause
@@ -219,7 +216,6 @@ class LeaderRole(ReplicaRole):
 
     def stop_for_successor(self, cause: str) -> None:
         """Stop storing, and send negative acks for all unacknowledged messages, but not for future ones."""
-        self._direct_path.copier.send_held()  # before those of the next leader
         self.committer.end()
         self._refuse_waiting(cause)
 
@@ -231,7 +227,7 @@ class LeaderRole(ReplicaRole):
 
     def on_closed(self, *, paused: bool) -> None:
         """Commit the remaining messages, after the log has been synced and closed."""
-        self.committer.commit(self._log.next_offset)
+        self.committer.commit()
         if paused:  # if the ISR is too small, some messages are still uncommitted
             self._refuse_waiting("the partition was paused before enough replicas had the message")
 
@@ -243,6 +239,7 @@ class LeaderRole(ReplicaRole):
         self._replica.services.paths.remove(
             self._replica.stream, self._replica.metadata.id, self._direct_path
         )
+        self._intake.let_pass(False)
         if self._intake.state in LEADING:
             self._intake.unsubscribe()
         if self.followers is not None and self._owns_followers:
@@ -378,7 +375,7 @@ class LeaderRole(ReplicaRole):
         Returns False if this leader is not storing messages now. Raises OSError and LogError.
         """
         self.committer.append()
-        if self.ended or self._intake.state is not IntakeState.STORING:
+        if self.ended or not self._intake.may_append:
             return False
         self.append_at(builder, self._log.next_offset)
         return True
@@ -391,6 +388,7 @@ class LeaderRole(ReplicaRole):
         replica = self._replica
         await trio.to_thread.run_sync(self._log.truncation.begin_at, offset)
         replica.on_messages_changed()
+        replica.set_copied(offset)
         if self.ended:
             return  # the new leader determines the start offset
         if self.followers is not None:
@@ -407,8 +405,13 @@ class LeaderRole(ReplicaRole):
 
     @property
     def stores_messages(self) -> bool:
-        """Whether new messages are stored now, and not refused or held for the next leader."""
-        return self._intake.state is IntakeState.STORING and not (self.ended or self._sink.checker.readonly)
+        """Whether all new messages are stored now, and none is refused or held."""
+        return self._intake.state is IntakeState.STORING and self.may_append
+
+    @property
+    def may_append(self) -> bool:
+        """Whether new messages that do not come from NATS are stored now."""
+        return self._intake.may_append and not (self.ended or self._sink.checker.readonly)
 
     def append_received(self) -> None:
         """Append the messages that have arrived, so that `append_at` can follow in the same step."""
@@ -471,7 +474,7 @@ class LeaderRole(ReplicaRole):
         refuse()
         sink.checker.refusal = before
         if refusals := sink.acks.refusals():
-            self._replica.acks.enqueue(refusals)
+            self._replica.send_acks(refusals)
 
     @property
     def acks_wait(self) -> bool:

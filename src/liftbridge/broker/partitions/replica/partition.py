@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import trio
@@ -34,10 +35,11 @@ from liftbridge.broker.partition_health import (
     PartitionProblemCategory,
     metadata_problem,
 )
-from liftbridge.broker.partitions.replica import candidacy, intake_events
+from liftbridge.broker.partitions.intake import intake_events
+from liftbridge.broker.partitions.intake.nats_intake import IntakeRegistry
+from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
-from liftbridge.broker.partitions.replica.intake_registry import IntakeRegistry
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.offline_role import OfflineRole
 from liftbridge.broker.partitions.replica.problems import PartitionProblems
@@ -294,7 +296,10 @@ class PartitionReplica:
             return None
         if self.offline_role is not None:
             return self.offline_role.problem
-        return self._problems.worst(leads=self.is_named_leader)
+        problem = self._problems.worst(leads=self.is_named_leader)
+        if problem is not None and problem.cause is StatusCondition.NATS_DOWN and self.stream.group:
+            return replace(problem, stores=False)  # all messages of a load-balance group pass through NATS
+        return problem
 
     @property
     def retried_failure(self) -> PartitionHealthProblem | None:
@@ -309,9 +314,9 @@ class PartitionReplica:
 
     @property
     def subscription_refused(self) -> bool:
-        """Whether NATS refuses the subscription to the main subject, so that publishers would
-        never get an ack."""
-        return self._problems.get(PartitionProblemCategory.SUBSCRIPTION) is not None
+        """Whether NATS refuses the subject through which the messages of gRPC publishers have to pass."""
+        problem = self._problems.get(PartitionProblemCategory.SUBSCRIPTION)
+        return problem is not None and not problem.stores
 
     @property
     def offline_reason(self) -> str:

@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
-from liftbridge.broker.partitions.nats.ingest import IngestConnection
+from liftbridge.broker.partitions.intake.ingest import IngestConnection
 
 
 class PartitionProblems:
@@ -88,12 +88,12 @@ class PartitionProblems:
             return conflict or own.get(PartitionProblemCategory.METADATA) or self.flaw
         space = None if self._space is None else self._space.problem
         return (
-            own.get(PartitionProblemCategory.SUBSCRIPTION)
-            or self._ingest.problem
-            or own.get(PartitionProblemCategory.WRITES)
+            own.get(PartitionProblemCategory.WRITES)
             or space
             or own.get(PartitionProblemCategory.METADATA)
             or own.get(PartitionProblemCategory.MIRROR)
+            or own.get(PartitionProblemCategory.SUBSCRIPTION)
+            or self._ingest.problem
             or self.flaw
             or own.get(PartitionProblemCategory.MIRROR_STATE)
             or own.get(PartitionProblemCategory.MIRROR_LAG)

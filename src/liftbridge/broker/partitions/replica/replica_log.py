@@ -26,16 +26,16 @@ import trio
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
 from liftbridge.broker.partition_health import PartitionHealthProblem, log_problem
-from liftbridge.broker.partitions.nats.acks import StreamAckSender
+from liftbridge.broker.partitions.intake.acks import NatsAckSender
+from liftbridge.broker.partitions.intake.held_messages import HeldMessageBuffer
+from liftbridge.broker.partitions.intake.ingest import IngestConnection
 from liftbridge.broker.partitions.nats.direct_paths import DirectPublishRegistry
-from liftbridge.broker.partitions.nats.ingest import IngestConnection
 from liftbridge.broker.partitions.nats.nats_ack_streams import NatsAckSubjectLookup
 from liftbridge.broker.partitions.nats.writable_subjects import WritableSubjects
 from liftbridge.broker.partitions.replica.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.replica.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.replica.problems import PartitionProblems
 from liftbridge.broker.partitions.replica.role import ReplicaRole
-from liftbridge.broker.replication.held_messages import HeldMessageBuffer
 from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.broker.time_slices import BurstLogger
@@ -62,7 +62,6 @@ from liftbridge.log import (
 from liftbridge.log.counting import MessageCount, count_stored
 from liftbridge.log.reader import LogReader
 from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, ReplicaLogBase, copy_mark
-from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.protocol.conditions import StatusCondition
 from liftbridge.util.containment import report_failure
 from liftbridge.util.exception_groups import leaves
@@ -76,7 +75,7 @@ class ReplicaDependencies(NamedTuple):
 
     Attributes:
         ingest: the connection that delivers messages.
-        acks: the connection that sends acks.
+        acks: sends the acks for NATS publishers.
         router: receives the acks for this server's own gRPC calls.
         paths: lets those calls store messages without a round trip through NATS.
         spawn: starts a task that may outlive the partition.
@@ -87,7 +86,7 @@ class ReplicaDependencies(NamedTuple):
     """
 
     ingest: IngestConnection
-    acks: NatsConnection
+    acks: NatsAckSender
     router: AckRouter
     paths: DirectPublishRegistry
     flusher: GroupCommitFlusher
@@ -113,7 +112,6 @@ class ReplicaLog(ReplicaLogBase):
 
     Attributes:
         stream, metadata, settings: the current metadata, which `PartitionReplica` keeps up to date.
-        acks: sends the acks for NATS publishers.
         space: the disk space monitor. Messages are refused while space is low. None disables the check.
         repaired: waits until a damaged offset is repaired, as `PartitionReplica.repaired` does.
         reader: that of the open log, or None. Commits deliver messages through it.
@@ -129,6 +127,9 @@ class ReplicaLog(ReplicaLogBase):
         last_transfer: the leader epochs before and after the last transfer that this replica has seen.
         clean_before: `DeletionAgreement.clean` when this log was last empty.
         recorded: the high watermark that the manifest has, or None if the entry must be rewritten regardless.
+        copied: the offset below which NATS is owed no copies (`broker/partitions/copies`). A follower has its
+            leader's, which may lie beyond its own log.
+        on_commit: called once, at the next commit.
         on_cleanable: called when an append begins a new segment, or the leader's log starts later. The
             cleaner sets it.
         removal_due_ns: while the log of a paused partition is closed, nothing in it has to be removed before
@@ -143,8 +144,8 @@ class ReplicaLog(ReplicaLogBase):
         "_last_size",
         "_log",
         "_unconfirmed",
-        "acks",
         "clean_before",
+        "copied",
         "counts",
         "directory",
         "erasures_before",
@@ -185,7 +186,6 @@ class ReplicaLog(ReplicaLogBase):
         self.directory = directory
         self.settings = settings
         self.services = services
-        self.acks = StreamAckSender(services.acks, stream.name)
         self.space = space
         self.counts = counts
         self.repaired = repaired
@@ -194,6 +194,7 @@ class ReplicaLog(ReplicaLogBase):
         self.erasures_before = self.clean_before = 0
         self.last_transfer = 0, 0
         self.outdated = False
+        self.copied = 0
         self.removal_due_ns = 0
         self.on_cleanable: Callable[[], None] | None = None
         self.recorded: int | None = self.high_watermark
@@ -343,6 +344,16 @@ class ReplicaLog(ReplicaLogBase):
         self.high_watermark = min(known, self._log.next_offset) - 1
         self.recorded = None
         self.hide_removed()
+        manifest = self.services.log_resources.manifest
+        copied = manifest.copied.get((self.stream.stream_id, self.metadata.id), 0)
+        if not (copied or self._log.promised.trusted):
+            copied = self._log.next_offset  # a damaged manifest must not give subscribers the whole log again
+        self.set_copied(min(copied, self._log.next_offset))
+
+    def set_copied(self, offset: int) -> None:
+        """Change `copied`. The manifest has it within about a second."""
+        self.copied = offset
+        self.services.log_resources.manifest.record_copied((self.stream.stream_id, self.metadata.id), offset)
 
     def record_commit(self, *, is_complete: bool) -> None:
         """Update the log's entry in the manifest. `is_complete` means that it has every committed message."""
@@ -494,7 +505,7 @@ class ReplicaLog(ReplicaLogBase):
             check_offsets=settings.streams.concurrency_control,
             router=services.router,
             counts=self.counts,
-            max_ack_bytes=services.acks.max_payload,
+            max_ack_bytes=services.acks.connection.max_payload,
             internal=settings.excluded_subjects.encode(),
             deduplication=None if log is None else log.deduplication,
             mark=copy_mark(self.stream.stream_id.bytes, self.metadata.id),
@@ -530,7 +541,11 @@ class ReplicaLog(ReplicaLogBase):
         refusals = sink.acks.refusals()
         if not refusals or (self.metadata.readonly and self._is_stored_by_another_stream()):
             return
-        self.confirm(lambda is_leader: self.acks.enqueue(refusals) if is_leader else None)
+        self.confirm(lambda is_leader: self.send_acks(refusals) if is_leader else None)
+
+    def send_acks(self, commands: bytes) -> None:
+        """Send encoded acks to NATS publishers."""
+        self.services.acks.send(self.stream.name, commands)
 
     def confirm(self, callback: Callable[[bool], object]) -> None:
         """Check that this replica still leads, and call `callback` with the result, possibly later."""

@@ -39,9 +39,9 @@ class ReplicaRole:
         synced: handles a completed sync of all offsets below its argument.
         commit_replicated: commits what the followers have replicated, and sends the acks that are due.
 
-    The last two run for each batch, so roles set them to the methods of the same names in the extensions:
-    a leader to those of `BatchCommitter` (`native/wire/commit.pxi`), and a follower to that of
-    `ReplicaFetcherBase` (`native/replication/fetching.pxi`).
+    The last two run for each batch, so roles set them to methods in the extensions: a leader to those of
+    `BatchCommitter` (`native/wire/commit.pxi`), and a follower to one of `ReplicaFetcherBase`
+    (`native/replication/fetching.pxi`).
     """
 
     __slots__ = ("commit_replicated", "nursery", "synced")
@@ -49,7 +49,7 @@ class ReplicaRole:
     def __init__(self) -> None:
         self.nursery: trio.Nursery | None = None
         self.synced: Callable[[int], None] = _ignore
-        self.commit_replicated: Callable[[], None] = _ignore
+        self.commit_replicated: Callable[[], object] = _ignore
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Start a task that is cancelled when the role ends. Do nothing if the role is already cancelled."""

@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.partition_health import PartitionProblemCategory, log_problem, metadata_problem
-from liftbridge.broker.partitions.replica import candidacy, intake_events, leader_intake, listener
+from liftbridge.broker.partitions.intake import intake_events, leader_intake, listener
+from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
 from liftbridge.broker.partitions.replica.partition import PartitionReplica
@@ -190,6 +191,7 @@ def _stop_leading(partition: PartitionReplica, leader_role: LeaderRole) -> None:
     services = partition.replica_log.services
     own = services.replicator.broker
     metadata = partition.metadata
+    partition.intake.begin_gap_if_silent()
     has_successor = partition.actual_state is not ReplicaState.PAUSED and metadata.leader not in ("", own)
     if (
         leader_intake.can_detach(partition.intake)

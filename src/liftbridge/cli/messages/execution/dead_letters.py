@@ -2,17 +2,26 @@
 
 Invariant: a letter's message id names its group and its original. A member that is killed before its commit
 therefore stores no second letter within the stream's `dedup-window`, and each group gets its own. A stream
-that a queue has created has no such window unless an operator sets one.
+that a queue has created has no such window unless an operator sets one. Other readers may publish to the same
+stream, so a letter counts as stored only if the message that has its id has the same content.
 """
 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 
 from liftbridge.admin.deferred import lc
-from liftbridge.protocol.dead_letters import dead_letter_headers, plain_text_refusal
-from liftbridge.protocol.names import DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER, is_condition_header
+from liftbridge.protocol.dead_letters import EXEC_SUBJECT_PREFIX, dead_letter_headers, plain_text_refusal
+from liftbridge.protocol.names import (
+    ADDED_HEADERS,
+    DEAD_LETTER_HEADER,
+    DEAD_LETTER_SUFFIX,
+    MESSAGE_ID_HEADER,
+    is_condition_header,
+)
 
 
 async def store_dead_letter(
@@ -31,9 +40,29 @@ async def store_dead_letter(
         if not is_condition_header(header)
     }
     headers[MESSAGE_ID_HEADER] = f"{writer_id}/{message.offset}/{message.timestamp}".encode()
-    await client.publish(
-        name, message.value, key=message.key, headers=headers, partition=0, ack_policy=lc.AckPolicy.ALL
+    publish = partial(
+        client.publish, name, message.value, key=message.key, partition=0, ack_policy=lc.AckPolicy.ALL
     )
+    ack = await publish(headers=headers)
+    if ack.duplicate and not await _has_letter(client, name, ack.offset, message, headers):
+        del headers[MESSAGE_ID_HEADER]
+        await publish(headers=headers)
+
+
+async def _has_letter(
+    client: lc.Client, name: str, offset: int, message: lc.Message, headers: dict[str, bytes]
+) -> bool:
+    """Return whether a stream has the letter of a message at an offset, possibly from an earlier attempt."""
+    varying = {*ADDED_HEADERS, f"{DEAD_LETTER_HEADER}Reason", f"{DEAD_LETTER_HEADER}Deliveries"}
+
+    def content(of: lc.Message, its_headers: Mapping[str, bytes]) -> object:
+        return of.key, of.value, {each: value for each, value in its_headers.items() if each not in varying}
+
+    try:
+        async with client.subscribe(name, 0, start=offset, stop=offset) as stored:
+            return content(message, headers) in [content(each, each.headers) async for each in stored]
+    except lc.PermissionDeniedError:
+        return True  # the author of a policy file has chosen who else may publish there
 
 
 async def _check_encryption(client: lc.Client, name: str, source: str) -> None:
@@ -61,7 +90,7 @@ async def _create_stream(client: lc.Client, name: str, source: str) -> None:
             name,
             # Backups recognize a dead-letter stream by this form. With its name as the subject, a source that
             # records `<stream>.*` would get its own dead letters.
-            f"_exec.dead.{origin}",
+            EXEC_SUBJECT_PREFIX + origin,
             replication_factor=replicas
             if replicas < 3
             else 0,  # the default also works while a server is down

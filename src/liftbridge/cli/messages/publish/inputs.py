@@ -13,7 +13,6 @@ from liftbridge.admin.deferred import lc
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.publishing.input_formats import (
     MessageDefaults,
-    NumberedInputMessage,
     PublishInputReader,
     RateLimiter,
     key_separator,
@@ -24,7 +23,7 @@ from liftbridge.cli.common.output import note
 from liftbridge.util.progress import ProgressBar
 
 if TYPE_CHECKING:
-    from liftbridge.client import AckPolicy
+    from liftbridge.client import AckPolicy, Outgoing
 
 
 def ack_policy(options: argparse.Namespace) -> AckPolicy:
@@ -32,7 +31,7 @@ def ack_policy(options: argparse.Namespace) -> AckPolicy:
     return lc.AckPolicy[options.ack.upper()]
 
 
-async def input_batches(options: argparse.Namespace) -> AsyncGenerator[list[NumberedInputMessage], None]:
+async def input_batches(options: argparse.Namespace) -> AsyncGenerator[list[Outgoing], None]:
     """Yield batches of input messages at the requested rate, with a progress bar for a regular file."""
     headers: Mapping[str, bytes] = dict(options.header) | (options.delay or {})
     separator = None if options.key_separator is None else key_separator(options.key_separator)
@@ -40,7 +39,7 @@ async def input_batches(options: argparse.Namespace) -> AsyncGenerator[list[Numb
     if options.value is not None:
         if options.value == "-":
             note("the message is a dash; leave it out to publish standard input")
-        yield [NumberedInputMessage(1, defaults.outgoing(raw_bytes(options.value), "VALUE"))]
+        yield [defaults.outgoing(raw_bytes(options.value), "VALUE")]
         return
     name = "standard input" if options.file in (None, "-") else options.file
     async with open_input(options.file) as descriptor:

@@ -5,19 +5,15 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import anyio, lc
 from liftbridge.admin.errors import CommandError, ExitStatus, contains_exception, explain
 from liftbridge.admin.formatting import as_json, plain
-from liftbridge.admin.publishing.input_formats import NumberedInputMessage
 from liftbridge.cli.common.output import CommandOutput
 
 if TYPE_CHECKING:
-    from liftbridge.client import Ack, PublishFuture
-
-SentBatch: TypeAlias = "tuple[list[NumberedInputMessage], list[PublishFuture]]"
-"""A batch of messages, with the future of each message's ack."""
+    from liftbridge.client import Ack, Outgoing, PublishFuture
 
 
 @dataclass
@@ -41,15 +37,13 @@ class PublishResultCounter:
     input_error: CommandError | None = None
     _reading: anyio.CancelScope | None = None
 
-    async def next_batch(
-        self, batches: AsyncIterator[list[NumberedInputMessage]]
-    ) -> list[NumberedInputMessage]:
+    async def next_batch(self, batches: AsyncIterator[list[Outgoing]]) -> list[Outgoing]:
         """Return the next batch to publish, or an empty list at the end of the input or after a failure.
 
         A failed publish cancels only the reading of input, so `settle` still counts every batch that was
         already sent.
         """
-        batch: list[NumberedInputMessage] = []
+        batch: list[Outgoing] = []
         if self.first_failure is None:
             with anyio.CancelScope() as self._reading:
                 try:
@@ -59,15 +53,21 @@ class PublishResultCounter:
             self._reading = None
         return batch if self.first_failure is None else []
 
-    async def settle(self, batches: AsyncIterator[SentBatch]) -> None:
+    async def settle(self, batches: AsyncIterator[list[PublishFuture]]) -> None:
         """Await and count the result of each message. The first failure cancels the reading of the input."""
-        async for entries, futures in batches:
+        needs_acks = self.single or self.verbose or self.output.as_json
+        number = 0
+        async for futures in batches:
             acks: list[Ack] = []
-            for entry, future in zip(entries, futures, strict=True):
+            for future in futures:
+                number += 1
+                if not needs_acks and future._is_newly_stored():
+                    self.stored += 1
+                    continue
                 try:
                     self.count(await future, acks)
                 except lc.LiftbridgeError as error:
-                    self.failed(entry.number, error)
+                    self.failed(number, error)
                     if self._reading is not None:
                         self._reading.cancel()
             await self.print_acks(acks)

@@ -17,7 +17,7 @@ async def publish_to_nats(options: argparse.Namespace) -> None:
         CommandOutput(as_json=options.json), options.name, single=options.value is not None
     )
     async with aclosing(input_batches(options)) as batches:
-        values = ([entry.message.value for entry in batch] async for batch in batches)
+        values = ([message.value for message in batch] async for batch in batches)
         sent = await publish_nats.publish(options.nats, options.nats_creds, options.name, values)
     if not tally.single and tally.output.terminal:
         tally.output.line(f"{sent} sent")

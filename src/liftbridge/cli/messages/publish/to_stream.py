@@ -14,7 +14,6 @@ from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.messages.publish.inputs import ack_policy, input_batches
 from liftbridge.cli.messages.publish.results import (
     PublishResultCounter,
-    SentBatch,
     missing_key_note,
     print_ack,
 )
@@ -34,7 +33,7 @@ async def publish_to_stream(options: argparse.Namespace, client: lc.Client, outp
     if options.expected_offset is not None:
         async with aclosing(input_batches(options)) as batches:
             async for batch in batches:
-                message = batch[0].message
+                message = batch[0]
                 with output.warnings_as_notes():
                     ack = await client.publish(
                         options.name,
@@ -59,7 +58,7 @@ async def _publish_pipelined(
     tally = PublishResultCounter(
         output, options.name, single=options.value is not None, verbose=options.verbose
     )
-    sent, settled = anyio.create_memory_object_stream[SentBatch](_MAX_PENDING_BATCHES)
+    sent, settled = anyio.create_memory_object_stream[list[lc.PublishFuture]](_MAX_PENDING_BATCHES)
     # These formats name the partitions that the messages had in the stream that they come from.
     has_partitions = options.input in ("json", "csv") and options.partition is None
     keyed = await _is_keyed(client, options.name)
@@ -77,12 +76,10 @@ async def _publish_pipelined(
             tasks.start_soon(tally.settle, settled)
             async with sent, aclosing(input_batches(options)) as batches:
                 while batch := await tally.next_batch(batches):
-                    if keyed and not all(entry.message.key for entry in batch):
+                    if keyed and not all(message.key for message in batch):
                         warn(missing_key_note(options.name))
-                    futures = await publisher.send_batch(
-                        [_placed_by_key(entry.message) if by_key else entry.message for entry in batch]
-                    )
-                    await sent.send((batch, futures))
+                    messages = map(_placed_by_key, batch) if by_key else batch
+                    await sent.send(await publisher.send_batch(messages))
     tally.maybe_lost = publisher.maybe_lost
     tally.end()
 

@@ -29,7 +29,7 @@ async def publish_to_subject(options: argparse.Namespace, client: lc.Client, out
         with tally.interruptible():
             async with aclosing(input_batches(options)) as batches:
                 async for batch in batches:
-                    for _, message in batch:
+                    for message in batch:
                         acks: list[Ack] = []
                         ack = await client.publish_to_subject(
                             options.name,

@@ -1,0 +1,1 @@
+"""The commands `apply` and `export`, which keep the state of a cluster in a file."""
