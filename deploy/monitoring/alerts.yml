@@ -11,6 +11,14 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: The server is down, or Prometheus cannot reach it. Others lead its partitions if they have replicas.
 
+      - alert: LiftbridgeAbsent
+        expr: absent(up{job="liftbridge"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus finds no Liftbridge server
+          description: All servers have vanished from service discovery, or their job is not named "liftbridge".
+
       - alert: LiftbridgeNotReady
         expr: liftbridge_ready == 0
         for: 1m

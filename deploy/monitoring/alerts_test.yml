@@ -20,6 +20,7 @@ tests:
       - {series: 'liftbridge_token_expiry_seconds{job="liftbridge", instance="a:9300"}', values: "2592000x60"}
     alert_rule_test:
       - {eval_time: 50m, alertname: LiftbridgeDown}
+      - {eval_time: 50m, alertname: LiftbridgeAbsent}
       - {eval_time: 50m, alertname: LiftbridgeNotReady}
       - {eval_time: 50m, alertname: LiftbridgeNobodyLeads}
       - {eval_time: 50m, alertname: LiftbridgeMessagesRefused}
@@ -126,6 +127,20 @@ tests:
             exp_annotations:
               summary: 4 partitions do not commit messages (offline)
               description: They have no leader, or too few replicas in sync. Start the servers that `liftbridge cluster status` names.
+
+  - name: all servers vanish from service discovery
+    interval: 1m
+    input_series:
+      - {series: 'up{job="liftbridge", instance="a:9300"}', values: "1x5 stale"}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: LiftbridgeAbsent}
+      - eval_time: 8m
+        alertname: LiftbridgeAbsent
+        exp_alerts:
+          - exp_labels: {severity: critical, job: liftbridge}
+            exp_annotations:
+              summary: Prometheus finds no Liftbridge server
+              description: All servers have vanished from service discovery, or their job is not named "liftbridge".
 
   - name: damage, slow acks, and a group that falls behind
     interval: 1m

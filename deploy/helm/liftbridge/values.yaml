@@ -10,6 +10,16 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
+# TLS and a login on every port, with secrets that the chart generates unless you name your own below. With `auto`, a new
+# release is secure, and an upgrade keeps what the release has. Tools that render the chart without a cluster need true,
+# with all the secrets, or false.
+secure: auto
+
+# The first administrator of a secure release, with the entries `token` and `admin-tokens`. To make your own:
+# liftbridge token create admin --admin --file admin-tokens > token
+admin:
+  existingSecret: ""
+
 # Settings of the server, dotted or nested as in docs/reference/configuration.md. The chart sets addresses, names, secrets, the
 # data directory and what belongs to them.
 config: {}
@@ -48,7 +58,7 @@ transition:
 encryption:
   existingSecret: ""
 
-# More environment, volumes and files, for tokens and authorization.
+# More environment, volumes and files, such as a policy.
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
@@ -60,9 +70,14 @@ nats:
   # Login of the servers: the entries `user` and `password`. A NATS cluster of the chart then requires it of everybody,
   # and accepts no other NATS servers. It takes all characters but " and \.
   existingSecret: ""
-  # If clients need a token or a certificate, the chart requires that login, unless this is set.
+  # If clients need a token or a certificate, the chart requires or generates that login, unless this is set.
   allowAnonymous: false
+  # TLS for NATS, with the same entries as tls.existingSecret. The certificate names RELEASE-liftbridge-nats.NAMESPACE.svc
+  # and *.RELEASE-liftbridge-nats-servers.NAMESPACE.svc.CLUSTER-DOMAIN. Restart the NATS pods when it changes. For your
+  # own NATS servers, only ca.crt is needed.
+  tlsSecret: ""
   replicas: 3
+  # In a secure release, the probes need wget in this image.
   image: nats:2.15-alpine
   # NATS buffers an eighth of the memory limit for each slow connection, up to 512 MiB, and then disconnects it.
   resources:
@@ -111,7 +126,7 @@ waitForReplicasSeconds: 90
 # transition. With --reuse-values, it stays in effect until you set it to false again.
 upgradeWhileDown: false
 
-# For the Prometheus operator.
+# For the Prometheus operator. In a secure release, it needs the token that the notes of `helm install` create.
 podMonitor:
   enabled: false
   labels: {}

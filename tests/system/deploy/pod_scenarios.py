@@ -11,6 +11,7 @@ import tempfile
 import threading
 from pathlib import Path
 
+import strangers
 from pods import PROGRAMS, SECONDS, Kubernetes, Volume
 from waiting import until
 
@@ -116,25 +117,40 @@ def upgrade_with_everything_protected(cluster):
 
 
 def clients_outside(cluster):
-    """Clients outside subscribe through forwarded ports, and through the ports of nodes."""
+    """Clients outside subscribe through forwarded ports and the ports of nodes, and need a token for it."""
     nodes = [f"127.0.0.5:{30000 + number}" for number in range(3)]
     external = {"type": "NodePort", "addresses": nodes}
     config = SMALL | {"clustering.session.timeout": "15s", "busy.polling": False}  # no server dies here
-    cluster.install({"config": config, "nats": {"replicas": 1}, "external": external})
+    cluster.install({"config": config, "nats": {"replicas": 2}, "external": external})
     for number in range(3):
         forward("127.0.0.1", 19292 + number, cluster.pods[f"{SERVER}-{number}"])
         forward("127.0.0.5", 30000 + number, cluster.pods[f"{SERVER}-{number}"])
-    with sync.connect("localhost:19293") as client:
+    # As the notes of the chart say.
+    ca, token = cluster.secrets[f"{SERVER}-tls"].path / "ca.crt", cluster.directory / "shop.token"
+    created = cluster.pods[f"{SERVER}-0"].run(["liftbridge", "token", "create", "shop"])
+    assert created.returncode == 0, created.stderr
+    token.touch(0o600)
+    token.write_text(created.stdout)
+    cluster.exec(f"{SERVER}-0", "liftbridge", "grant", "shop", "manage", "orders*")
+    with sync.connect("localhost:19293", tls=sync.tls_context(ca=ca), token=token) as client:
         client.create_stream("orders", partitions=6)
         for number in range(6):
             client.publish("orders", b"value %d" % number, partition=number)
     for server in ("localhost:19293", nodes[0]):
         command = ["subscribe", "orders", "--all-partitions", "--until-end", "--server", server]
+        command += ["--tls-ca", ca, "--token-file", token]
         done = subprocess.run(
             [PROGRAMS / "liftbridge", *command], capture_output=True, text=True, check=False, timeout=SECONDS
         )
         assert not done.returncode, done.stderr
         assert len(re.findall("value", done.stdout)) == 6, done.stdout
+    assert "All is well" in cluster.exec(f"{SERVER}-0", "liftbridge", "cluster", "status", "--wait")
+    server, nats = (cluster.pods[name].addresses[0] for name in (f"{SERVER}-0", f"{SERVER}-nats-0"))
+    strangers.check_api("localhost:19292", ca, "orders")
+    strangers.check_metrics(server, 9300, "orders")
+    assert strangers.open_ports(nats, (4222, 6222, 8222)) == {4222, 6222}
+    strangers.check_nats(nats, 4222, "orders")
+    strangers.check_route(nats, 6222)
 
 
 def forward(host, port, pod):

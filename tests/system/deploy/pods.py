@@ -18,6 +18,7 @@ import os
 import re
 import shutil
 import signal
+import ssl
 import stat
 import subprocess
 import sys
@@ -28,6 +29,7 @@ import urllib.request
 from pathlib import Path
 
 import yaml
+from kubernetes_api import kubernetes_api
 from waiting import until
 
 PROGRAMS = Path(sys.executable).parent
@@ -110,33 +112,23 @@ class Kubernetes:
     # What helm does
 
     def install(self, values):
-        """`helm upgrade --install`, without waiting. It finds the secrets that exist, as `lookup` does."""
+        """`helm upgrade --install`, without waiting. `lookup` finds the secrets and ConfigMaps that exist."""
         file = self.directory / "values.yaml"
         file.write_text(yaml.safe_dump(values))
-        text = subprocess.run(
-            [
-                shutil.which("helm", path=f"{PROGRAMS}:{os.environ['PATH']}"),
-                "template",
-                RELEASE,
-                CHART,
-                "--namespace",
-                NAMESPACE,
-                *VERSION,
-                "--values",
-                file,
-            ],
-            check=True,
-            stdout=subprocess.PIPE,
-            text=True,
-        ).stdout
+        helm = shutil.which("helm", path=f"{PROGRAMS}:{os.environ['PATH']}")
+        known = (each for (kind, _), each in self.objects.items() if kind in ("Secret", "ConfigMap"))
+        with kubernetes_api(*known) as url:
+            command = [helm, "template", RELEASE, CHART, "--namespace", NAMESPACE, *VERSION, "--values", file]
+            command += ["--dry-run=server", "--kube-apiserver", url]
+            text = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
         for each in filter(None, yaml.safe_load_all(text)):
-            key = each["kind"], each["metadata"]["name"]
-            if each["kind"] == "Secret" and key in self.objects:
-                continue
-            self.objects[key] = each
-            if each["kind"] == "Secret":
-                data = {name: base64.b64decode(value) for name, value in each["data"].items()}
-                self.secrets.setdefault(key[1], Volume(self.directory / "secrets" / key[1])).write(data)
+            kind, name = each["kind"], each["metadata"]["name"]
+            each["metadata"]["namespace"] = NAMESPACE
+            self.objects[kind, name] = each
+            if kind == "Secret":
+                if name not in self.secrets:
+                    self.secrets[name] = Volume(self.directory / "secrets" / name)
+                self.secrets[name].write({key: base64.b64decode(text) for key, text in each["data"].items()})
         self.apply()
 
     # What the controller does
@@ -253,7 +245,7 @@ class Volume:
         data.mkdir()
         for name, content in files.items():
             (data / name).write_bytes(content)
-            (data / name).chmod(0o444)
+            (data / name).chmod(0o440 if name == "token" else 0o444)  # commands refuse a public token
         new = self.path / "..data_tmp"
         new.symlink_to(data.name)
         new.rename(self.path / "..data")
@@ -381,11 +373,14 @@ class Pod:
 
     def probe(self, kind):
         """Ask as the kubelet does, at the first address of the pod."""
+        if "exec" in self.container[kind]:
+            return self.run(self.container[kind]["exec"]["command"]).returncode == 0
         probe = self.container[kind]["httpGet"]
         ports = {each["name"]: each["containerPort"] for each in self.container["ports"]}
         host = f"[{self.addresses[0]}]" if ":" in self.addresses[0] else self.addresses[0]
+        url = f"{probe.get('scheme', 'HTTP').lower()}://{host}:{ports[probe['port']]}{probe['path']}"
         try:
-            urllib.request.urlopen(f"http://{host}:{ports[probe['port']]}{probe['path']}", timeout=5).close()
+            urllib.request.urlopen(url, timeout=5, context=ssl._create_unverified_context()).close()
         except (OSError, urllib.error.URLError):
             return False
         return True

@@ -7,12 +7,13 @@ import re
 import ssl
 import subprocess
 import sys
-from base64 import b64encode
+from base64 import b64decode, b64encode
 
 import pytest
 import trustme
 import yaml
 from calls import until
+from cryptography import x509
 from deploy_tools import DEPLOY, program, run
 from harness import run_command
 from kubernetes_api import kubernetes_api
@@ -31,6 +32,8 @@ VALUES = {
     "one server": {"replicas": 1, "nats": {"replicas": 1}, "antiAffinity": "hard"},
     "an existing NATS and all secrets": {
         "replicas": 5,
+        "secure": True,
+        "admin": {"existingSecret": "the-administrator"},
         "image": {
             "repository": "registry.example.org/liftbridge",
             "tag": "7",
@@ -43,7 +46,7 @@ VALUES = {
         },
         "clusterSecret": {"existingSecret": "the-secret"},
         "tls": {"existingSecret": "the-certificate"},
-        "transition": {"acceptPlaintext": True, "oldSecret": "the-old-secret"},
+        "transition": {"oldSecret": "the-old-secret"},
         "encryption": {"existingSecret": "the-key"},
         "persistence": {"storageClass": "fast"},
         "nodeSelector": {"disk": "nvme"},
@@ -56,6 +59,11 @@ VALUES = {
         "service": {"type": "LoadBalancer", "annotations": {"c": "d"}},
         "waitForReplicasSeconds": 0,
     },
+    "a transition to TLS": {
+        "secure": False,
+        "tls": {"existingSecret": "the-certificate"},
+        "transition": {"acceptPlaintext": True},
+    },
     "clients outside": {
         "external": {
             "addresses": ["logs.example:1", "10.0.0.2:9292", "[fd00::3]:9292"],
@@ -67,7 +75,10 @@ VALUES = {
         "replicas": 2,
         "external": {"type": "NodePort", "addresses": ["node.example:30001", "node.example:30002"]},
     },
-    "NATS with a login": {"nats": {"existingSecret": "nats-login", "extraConfig": "max_payload: 4MB"}},
+    "NATS with a login": {
+        "secure": False,
+        "nats": {"existingSecret": "nats-login", "extraConfig": "max_payload: 4MB"},
+    },
     # Kubernetes wants texts in all these places.
     "numbers and booleans": {
         "image": {"pullSecrets": ["registry"]},
@@ -78,7 +89,7 @@ VALUES = {
         "extraEnv": [{"name": "GOMAXPROCS", "value": 1}],
     },
     # `helm upgrade --reuse-values` gives the values of the first versions, which did not know these.
-    "values of an older chart": {"external": None, "zones": None},
+    "values of an older chart": {"external": None, "zones": None, "secure": None, "admin": None},
     "zones before Kubernetes 1.35": {"zones": {"spread": "hard", "readNode": True}},
     "a part of another chart": {"enabled": True, "global": {"a": 1}},
 }
@@ -238,11 +249,11 @@ NEW_SECRET = "clusterSecret.existingSecret=new"
 BOTH_SECRETS = f"{NEW_SECRET},transition.oldSecret=logs-liftbridge-cluster"
 
 
-def change(before, after):
+def change(before, after, secure="false", edit=lambda objects: None):
     """Render an upgrade to some values. `before` has those of each running pod, the newest ones last."""
     objects = {}
     for number, values in enumerate(before):
-        for each in objects_in(run("helm", *TEMPLATE, "--set", values)):
+        for each in objects_in(run("helm", *TEMPLATE, "--set", f"secure={secure},{values}")):
             each["metadata"]["namespace"] = "data"
             if each["kind"] in ("StatefulSet", "Secret", "ConfigMap"):
                 objects[each["kind"], each["metadata"]["name"]] = each
@@ -253,6 +264,7 @@ def change(before, after):
             "spec": objects["StatefulSet", "logs-liftbridge"]["spec"]["template"]["spec"],
             "status": {"conditions": [{"type": "Ready", "status": "True"}]},
         }
+    edit(objects)
     with kubernetes_api(*objects.values()) as url:
         command = [program("helm"), *TEMPLATE, "--dry-run=server", "--kube-apiserver", url, "--set", after]
         return objects.values(), subprocess.run(command, capture_output=True, text=True, check=False)
@@ -290,11 +302,57 @@ def test_an_upgrade_skips_no_step_of_a_transition(before, after, advice):
 def test_a_new_cluster_secret_keeps_the_old_one_and_the_password_of_the_nats_routes():
     login = "nats.existingSecret=nats-login"
     before, done = change([login], f"{login},{BOTH_SECRETS}")
-    old, new = (
-        {each["metadata"]["name"]: each["data"] for each in objects if each["kind"] == "Secret"}
-        for objects in (before, objects_in(done.stdout))
+    assert secrets_in(objects_in(done.stdout)) == secrets_in(before) and len(secrets_in(before)) == 2, (
+        done.stderr
     )
-    assert new == old and len(old) == 2, done.stderr
+
+
+def secrets_in(objects):
+    return {each["metadata"]["name"]: each["data"] for each in objects if each["kind"] == "Secret"}
+
+
+def pod_templates(objects):
+    return [each["spec"]["template"] for each in objects if each["kind"] == "StatefulSet"]
+
+
+@pytest.mark.parametrize(("secure", "count"), [("auto", 7), ("false", 1)])
+def test_an_upgrade_changes_neither_the_secrets_nor_the_security_of_a_release(secure, count):
+    before, done = change([PLAIN], PLAIN, secure)
+    after = objects_in(done.stdout)
+    assert secrets_in(after) == secrets_in(before) and len(secrets_in(after)) == count, done.stderr
+    assert sorted(map(repr, pod_templates(after))) == sorted(map(repr, pod_templates(before)))
+
+
+@pytest.mark.parametrize(("before", "after"), [("true", "false"), ("false", "true")])
+def test_security_changes_only_with_an_accepted_outage(before, after):
+    assert "locks out the clients" in change([PLAIN], f"secure={after}", before)[1].stderr
+    assert change([PLAIN], f"secure={after},upgradeWhileDown=true", before)[1].returncode == 0
+
+
+def test_an_upgrade_renews_a_certificate_that_is_old_or_lacks_a_host():
+    def age(objects):
+        notes = objects["Secret", "logs-liftbridge-nats-tls"]["metadata"]["annotations"]
+        notes["liftbridge/renew-after"] = "2020-01-01"
+
+    before, done = change([PLAIN], "external.address=logs.example:443", "auto", age)
+    old, new = secrets_in(before), secrets_in(objects_in(done.stdout))
+    assert {name for name in old if old[name] != new[name]} == {
+        "logs-liftbridge-tls",
+        "logs-liftbridge-nats-tls",
+    }
+    issued = new["logs-liftbridge-tls"]
+    assert issued["ca.crt"] == old["logs-liftbridge-ca"]["ca.crt"]
+    certificate = x509.load_pem_x509_certificate(b64decode(issued["tls.crt"]))
+    assert (
+        x509.DNSName("logs.example")
+        in certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    )
+
+
+def test_no_pod_gets_the_key_of_the_ca():
+    objects = render({})
+    assert ("Secret", "logs-liftbridge-ca") in objects
+    assert "logs-liftbridge-ca" not in repr([each for (kind, _), each in objects.items() if kind != "Secret"])
 
 
 def test_an_upgrade_keeps_the_secret_of_the_cluster():
@@ -353,7 +411,8 @@ def test_init_container_passes_on_the_zone_of_its_node(tmp_path, labels, token, 
         done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == bool(error) and error in done.stderr, done.stderr
     if not error:
-        config = load(str(tmp_path / server["args"][1][1:]), {}, {"LIFTBRIDGE_CLUSTERING_ZONE": ""})
+        variables = {"LIFTBRIDGE_CLUSTERING_ZONE": "", "LIFTBRIDGE_TLS_CLIENT_AUTHZ_ENABLED": "true"}
+        config = load(str(tmp_path / server["args"][1][1:]), {}, variables)
         assert (config.clustering.zone, config.cursors.stream_partitions) == ("1", 8)
 
 
@@ -453,12 +512,14 @@ def _urls(ports):
 
 @pytest.mark.parametrize("nats", [{"existingSecret": "login"}, {"allowAnonymous": True}])
 def test_login_for_clients_goes_with_a_decision_about_nats(nats):
-    assert render({"config": {"tls.client.authz.enabled": True}, "nats": nats})
+    assert render({"secure": False, "config": {"tls.client.authz.enabled": True}, "nats": nats})
 
 
 def test_settings_may_be_nested():
     def settings(config):
-        text = render({"config": config})["ConfigMap", "logs-liftbridge"]["data"]["liftbridge.yaml"]
+        text = render({"secure": False, "config": config})["ConfigMap", "logs-liftbridge"]["data"][
+            "liftbridge.yaml"
+        ]
         return yaml.safe_load(text)
 
     defaults = {"cursors.stream.partitions": 8, "activity.stream.enabled": True}
@@ -476,7 +537,11 @@ def test_settings_may_be_nested():
     ("values", "said"),
     [
         ({"nats": {"enabled": False}}, "name your NATS servers"),
-        ({"config": {"tls": {"client.authz.enabled": True}}}, "set nats.existingSecret"),
+        ({"secure": False, "config": {"tls": {"client.authz.enabled": True}}}, "set nats.existingSecret"),
+        ({"clusterSecret": {"existingSecret": "unseen"}}, "Set secure=false for a release from before"),
+        ({"secure": True, "clusterSecret": {"existingSecret": "unseen"}}, "also set admin.existingSecret, "),
+        ({"secure": False, "admin": {"existingSecret": "mine"}}, "would protect nothing"),
+        ({"config": {"tls.client.authz.tokens": "/mine"}}, "admin.existingSecret"),
         ({"replica": 3}, "replica"),
         ({"nats": {"servers": ["a:4222"]}}, "nats"),
         ({"external": {"addresses": ["a:1", "b:1"]}}, "3 servers need as many addresses, and there are 2"),

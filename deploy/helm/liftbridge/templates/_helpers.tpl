@@ -77,7 +77,7 @@ pod never becomes ready. The pods themselves are looked up, because the previous
 {{- end }}
 {{- if and $set (gt (max ($set.spec.replicas | default 0) .Values.replicas) 1) (not .Values.upgradeWhileDown) }}
 {{- $env := .Values.extraEnv | default list }}
-{{- if .Values.tls.existingSecret }}{{ $env = append $env (dict "name" "LIFTBRIDGE_TLS_CERT" "value" "set") }}{{ end }}
+{{- if include "liftbridge.tlsSecret" . }}{{ $env = append $env (dict "name" "LIFTBRIDGE_TLS_CERT" "value" "set") }}{{ end }}
 {{- if $transition.acceptPlaintext }}{{ $env = append $env (dict "name" "LIFTBRIDGE_TRANSITION_ACCEPT_PLAINTEXT" "value" true) }}{{ end }}
 {{- $new := include "liftbridge.transports" (dict "env" $env "config" (include "liftbridge.config" .)) }}
 {{- $config := get ((lookup "v1" "ConfigMap" .Release.Namespace $name).data | default dict) "liftbridge.yaml" }}
@@ -112,7 +112,7 @@ pod never becomes ready. The pods themselves are looked up, because the previous
 
 {{/* Whoever can use NATS reads and writes streams, so servers that require a login need one there too. */}}
 {{- define "liftbridge.checkNatsLogin" -}}
-{{- if and .Values.nats.enabled (not .Values.nats.existingSecret) (not .Values.nats.allowAnonymous) }}
+{{- if and .Values.nats.enabled (not (include "liftbridge.natsSecret" .)) (not .Values.nats.allowAnonymous) }}
 {{- $settings := include "liftbridge.config" . | fromYaml }}
 {{- range .Values.extraEnv }}{{ $_ := set $settings (trimPrefix "LIFTBRIDGE_" .name | replace "_" "." | lower) .value }}{{ end }}
 {{- range list "tls.client.auth.enabled" "tls.client.authz.enabled" }}
@@ -194,6 +194,15 @@ tolerations: {{- include "liftbridge.withTexts" . | nindent 2 }}
 {{- range $key, $value := dict "cursors.stream.partitions" 8 "activity.stream.enabled" true }}
 {{- if not (hasKey $settings $key) }}{{ $_ := set $settings $key $value }}{{ end }}
 {{- end }}
+{{- if include "liftbridge.secure" . }}
+{{- /* As a variable, this key would make `liftbridge token` in a pod edit the file instead of the cluster. */}}
+{{- $isOwn := hasKey $settings "tls.client.authz.tokens" }}
+{{- range .Values.extraEnv }}{{ if eq .name "LIFTBRIDGE_TLS_CLIENT_AUTHZ_TOKENS" }}{{ $isOwn = true }}{{ end }}{{ end }}
+{{- if $isOwn }}
+{{- fail "tls.client.authz.tokens: a secure release has a token file of its own. Put your lines into the entry admin-tokens of admin.existingSecret, or keep your own settings with secure=false" }}
+{{- end }}
+{{- $_ := set $settings "tls.client.authz.tokens" "/etc/liftbridge/admin/admin-tokens" }}
+{{- end }}
 {{- toYaml $settings }}
 {{- end }}
 
@@ -228,7 +237,7 @@ because NATS servers with different passwords lose their routes. Tools that rend
 read neither it nor your cluster secret; then only the network policy keeps other NATS servers out.
 */}}
 {{- define "liftbridge.natsRoutesPassword" -}}
-{{- if and .Values.nats.existingSecret (gt (int .Values.nats.replicas) 1) }}
+{{- if and (include "liftbridge.natsSecret" .) (gt (int .Values.nats.replicas) 1) }}
 {{- $present := lookup "v1" "Secret" .Release.Namespace (printf "%s-routes" (include "liftbridge.natsName" .)) }}
 {{- if $present }}{{ $present.data.password | b64dec }}
 {{- else if include "liftbridge.clusterSecretText" . }}{{ randAlphaNum 48 | sha256sum }}{{ end }}

@@ -3,6 +3,7 @@ kind: ConfigMap
 metadata:
   name: {{ include "liftbridge.name" . }}
   labels: {{- include "liftbridge.labels" . | nindent 4 }}
+  {{- with include "liftbridge.secureMark" . | trim }}{{ . | nindent 2 }}{{ end }}
 data:
   liftbridge.yaml: |
     {{- include "liftbridge.config" . | nindent 4 }}

@@ -4,7 +4,11 @@
 {{- $replicas := int .Values.nats.replicas }}
 {{- $config := include "liftbridge.natsConfig" . }}
 {{- $routesPassword := include "liftbridge.natsRoutesPassword" . }}
-{{- include "liftbridge.checkNatsLogin" . }}
+{{- $login := include "liftbridge.natsSecret" . }}
+{{- $tls := include "liftbridge.natsTlsSecret" . }}
+{{- $secure := include "liftbridge.secure" . }}
+{{- include "liftbridge.checkNatsPassword" . }}
+{{- include "liftbridge.generate" . }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -67,6 +71,10 @@ spec:
       labels: {{- $labels | nindent 8 }}
       annotations:
         checksum/config: {{ $config | sha256sum }}
+        {{- with get .Values.generated $tls }}
+        # NATS does not notice a new certificate, so its pods are replaced.
+        checksum/certificate: {{ get .data "tls.crt" | sha256sum }}
+        {{- end }}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -77,6 +85,9 @@ spec:
         runAsNonRoot: true
         runAsUser: 1000
         runAsGroup: 1000
+        {{- if $tls }}
+        fsGroup: 1000
+        {{- end }}
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: nats
@@ -85,7 +96,9 @@ spec:
           ports:
             - {name: client, containerPort: 4222}
             - {name: cluster, containerPort: 6222}
+            {{- if not $secure }}
             - {name: monitor, containerPort: 8222}
+            {{- end }}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -93,7 +106,7 @@ spec:
             # Otherwise Go lets garbage double the heap.
             - {name: GOMEMLIMIT, value: "{{ div (mul . 4) 5 }}"}
             {{- end }}
-            {{- with .Values.nats.existingSecret }}
+            {{- with $login }}
             # NATS reads a variable as a piece of its configuration, where only a text in quotes is always a text.
             - name: LOGIN_USER
               valueFrom: {secretKeyRef: {name: {{ . }}, key: user}}
@@ -101,6 +114,13 @@ spec:
               valueFrom: {secretKeyRef: {name: {{ . }}, key: password}}
             - {name: NATS_USER, value: '"$(LOGIN_USER)"'}
             - {name: NATS_PASSWORD, value: '"$(LOGIN_PASSWORD)"'}
+            {{- end }}
+            {{- if hasKey .Values.generated $login }}
+            {{- range list "publisher" "reader" }}
+            - name: {{ upper . }}_PASSWORD
+              valueFrom: {secretKeyRef: {name: {{ $login }}, key: {{ . }}-password}}
+            - {name: NATS_{{ upper . }}_PASSWORD, value: '"$({{ upper . }}_PASSWORD)"'}
+            {{- end }}
             {{- end }}
             {{- if $routesPassword }}
             - name: ROUTES_PASSWORD
@@ -112,12 +132,12 @@ spec:
             {{- end }}
             {{- end }}
           livenessProbe:
-            httpGet: {path: /healthz, port: monitor}
+            {{ include "liftbridge.natsProbe" . }}
             initialDelaySeconds: 10
             periodSeconds: 30
             timeoutSeconds: 5
           readinessProbe:
-            httpGet: {path: /healthz, port: monitor}
+            {{ include "liftbridge.natsProbe" . }}
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:
@@ -133,11 +153,18 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/nats, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            {{- if $tls }}
+            - {name: tls, mountPath: /etc/nats-tls, readOnly: true}
+            {{- end }}
       volumes:
         - name: config
           configMap: {name: {{ $name }}}
         - name: tmp
           emptyDir: {}
+        {{- with $tls }}
+        - name: tls
+          secret: {secretName: {{ . }}, defaultMode: 0440}
+        {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -148,7 +175,7 @@ spec:
   maxUnavailable: 1
   selector:
     matchLabels: {{- $labels | nindent 6 }}
-{{- if .Values.nats.existingSecret }}
+{{- if $login }}
 ---
 # Another NATS server that joined would let its clients publish and read without a login.
 apiVersion: networking.k8s.io/v1
@@ -173,13 +200,21 @@ spec:
 {{- end }}
 {{- end }}
 
-{{- define "liftbridge.checkNatsLogin" -}}
+{{- define "liftbridge.checkNatsPassword" -}}
 {{- with .Values.nats.existingSecret }}
 {{- range $entry, $text := (lookup "v1" "Secret" $.Release.Namespace .).data }}
 {{- if and (has $entry (list "user" "password")) (regexMatch "[\"\\\\\n]" (b64dec $text)) }}
 {{- fail (printf "nats.existingSecret: the entry %s of the secret %s has a \", a \\ or a line break, which the NATS servers of this chart cannot read; choose another" $entry $.Values.nats.existingSecret) }}
 {{- end }}
 {{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "liftbridge.natsProbe" -}}
+{{- if include "liftbridge.secure" . -}}
+exec: {command: [wget, -q, -Y, "off", -O, /dev/null, "http://127.0.0.1:8222/healthz"]}
+{{- else -}}
+httpGet: {path: /healthz, port: monitor}
 {{- end }}
 {{- end }}
 
@@ -202,10 +237,20 @@ spec:
 {{- define "liftbridge.natsConfig" -}}
 {{- $maxPending := mul 512 1024 1024 }}
 {{- with include "liftbridge.natsMemory" . | int64 }}{{ $maxPending = min $maxPending (div . 8) }}{{ end }}
+{{- $tls := include "liftbridge.natsTlsSecret" . }}
+{{- $pair := "cert_file: /etc/nats-tls/tls.crt, key_file: /etc/nats-tls/tls.key" }}
 {{- $name := include "liftbridge.natsName" . -}}
 server_name: $POD_NAME
 port: 4222
+{{- if include "liftbridge.secure" . }}
+# This port has no login, and shows subjects and rates.
+http: "127.0.0.1:8222"
+{{- else }}
 http_port: 8222
+{{- end }}
+{{- if $tls }}
+tls { {{ $pair }} }
+{{- end }}
 pid_file: /tmp/nats.pid
 # Bursts wait for the log servers, and slow ones are disconnected after a minute.
 # The limit is per connection, and several can be slow at once.
@@ -217,6 +262,9 @@ lame_duck_duration: "30s"
 cluster {
   name: {{ $name }}
   port: 6222
+  {{- if $tls }}
+  tls { {{ $pair }}, ca_file: /etc/nats-tls/ca.crt }
+  {{- end }}
   {{- $login := include "liftbridge.natsRoutesPassword" . }}
   {{- if $login }}
   authorization: $NATS_ROUTES_LOGIN
@@ -230,6 +278,15 @@ cluster {
 {{- end }}
 {{- if .Values.nats.existingSecret }}
 authorization { user: $NATS_USER, password: $NATS_PASSWORD }
+{{- else if include "liftbridge.natsSecret" . }}
+{{- $internal := printf "%s.>" (include "liftbridge.namespace" .) | quote }}
+authorization {
+  users: [
+    {user: $NATS_USER, password: $NATS_PASSWORD}
+    {user: publisher, password: $NATS_PUBLISHER_PASSWORD, permissions: {publish: {deny: [{{ $internal }}]}, subscribe: "_INBOX.>"}}
+    {user: reader, password: $NATS_READER_PASSWORD, permissions: {publish: {deny: [">"]}, subscribe: {deny: [{{ $internal }}]}}}
+  ]
+}
 {{- end }}
 {{- with .Values.nats.extraConfig }}
 {{ . }}

@@ -16,4 +16,12 @@ spec:
       app.kubernetes.io/component: server
   podMetricsEndpoints:
     - port: http
+      {{- if include "liftbridge.secure" . }}
+      scheme: https
+      tlsConfig:
+        serverName: {{ include "liftbridge.name" . }}.{{ .Release.Namespace }}.svc
+        ca: {secret: {name: {{ include "liftbridge.tlsSecret" . }}, key: ca.crt}}
+      authorization:
+        credentials: {name: {{ include "liftbridge.name" . }}-metrics, key: token}
+      {{- end }}
 {{- end }}

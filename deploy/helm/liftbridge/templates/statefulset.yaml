@@ -2,6 +2,10 @@
 {{- $labels := printf "%s\napp.kubernetes.io/component: server" (include "liftbridge.labels" .) }}
 {{- $readNode := (.Values.zones).readNode }}
 {{- $transition := .Values.transition | default dict }}
+{{- $tls := include "liftbridge.tlsSecret" . }}
+{{- $admin := include "liftbridge.adminSecret" . }}
+{{- $natsLogin := include "liftbridge.natsSecret" . }}
+{{- $natsTls := include "liftbridge.natsTlsSecret" . }}
 {{- include "liftbridge.checkRollout" . }}
 {{- include "liftbridge.checkTransition" . }}
 {{- include "liftbridge.checkNatsLogin" . }}
@@ -10,6 +14,7 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
+  {{- with include "liftbridge.secureMark" . | trim }}{{ . | nindent 2 }}{{ end }}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-servers
@@ -96,14 +101,22 @@ spec:
               value: {{ include "liftbridge.bootstrapPeers" . | quote }}
             - name: LIFTBRIDGE_NATS_SERVERS
               value: {{ include "liftbridge.natsServers" . | quote }}
-            {{- with .Values.nats.existingSecret }}
+            {{- with $natsLogin }}
             - name: LIFTBRIDGE_NATS_USER
               valueFrom: {secretKeyRef: {name: {{ . }}, key: user}}
             - {name: LIFTBRIDGE_NATS_PASSWORD_FILE, value: /etc/liftbridge/nats/password}
             {{- end }}
+            {{- if $natsTls }}
+            - {name: LIFTBRIDGE_NATS_TLS_CA, value: /etc/liftbridge/nats-tls/ca.crt}
+            {{- end }}
+            {{- if $admin }}
+            - {name: LIFTBRIDGE_TLS_CLIENT_AUTHZ_ENABLED, value: "true"}
+            - {name: LIFTBRIDGE_HTTP_AUTHZ_ENABLED, value: "true"}
+            - {name: LIFTBRIDGE_CLIENT_TOKEN_FILE, value: /etc/liftbridge/admin/token}
+            {{- end }}
             # For commands in the container.
             - {name: LIFTBRIDGE_CLIENT_SERVER, value: "$(LIFTBRIDGE_HOST):9292"}
-            {{- if .Values.tls.existingSecret }}
+            {{- if $tls }}
             - {name: LIFTBRIDGE_TLS_CERT, value: /etc/liftbridge/tls/tls.crt}
             - {name: LIFTBRIDGE_TLS_KEY, value: /etc/liftbridge/tls/tls.key}
             - {name: LIFTBRIDGE_CLUSTERING_TLS_CA, value: /etc/liftbridge/tls/ca.crt}
@@ -111,7 +124,7 @@ spec:
             - {name: LIFTBRIDGE_CLIENT_TLS_CERT, value: /etc/liftbridge/tls/tls.crt}
             - {name: LIFTBRIDGE_CLIENT_TLS_KEY, value: /etc/liftbridge/tls/tls.key}
             {{- end }}
-            {{- if and .Values.tls.existingSecret $transition.acceptPlaintext }}
+            {{- if and $tls $transition.acceptPlaintext }}
             - {name: LIFTBRIDGE_TRANSITION_ACCEPT_PLAINTEXT, value: "true"}
             {{- end }}
             {{- if $transition.oldSecret }}
@@ -126,13 +139,13 @@ spec:
             {{- end }}
           # The endpoint answers from the start, also while the server waits for NATS or for the others.
           livenessProbe:
-            httpGet: {path: /healthz, port: http}
+            httpGet: {path: /healthz, port: http{{ if $admin }}, scheme: HTTPS{{ end }}}
             initialDelaySeconds: 10
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            httpGet: {path: /readyz, port: http{{ if $admin }}, scheme: HTTPS{{ end }}}
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:
@@ -153,11 +166,17 @@ spec:
             {{- if $transition.oldSecret }}
             - {name: old-cluster, mountPath: /etc/liftbridge/old-cluster, readOnly: true}
             {{- end }}
-            {{- if .Values.tls.existingSecret }}
+            {{- if $tls }}
             - {name: tls, mountPath: /etc/liftbridge/tls, readOnly: true}
             {{- end }}
-            {{- if .Values.nats.existingSecret }}
+            {{- if $natsLogin }}
             - {name: nats, mountPath: /etc/liftbridge/nats, readOnly: true}
+            {{- end }}
+            {{- if $natsTls }}
+            - {name: nats-tls, mountPath: /etc/liftbridge/nats-tls, readOnly: true}
+            {{- end }}
+            {{- if $admin }}
+            - {name: admin, mountPath: /etc/liftbridge/admin, readOnly: true}
             {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
@@ -180,12 +199,20 @@ spec:
               - serviceAccountToken: {path: token}
               - configMap: {name: kube-root-ca.crt}
         {{- end }}
-        {{- with .Values.tls.existingSecret }}
+        {{- with $tls }}
         - name: tls
           secret: {secretName: {{ . }}, defaultMode: 0440}
         {{- end }}
-        {{- with .Values.nats.existingSecret }}
+        {{- with $natsLogin }}
         - name: nats
+          secret: {secretName: {{ . }}, defaultMode: 0440}
+        {{- end }}
+        {{- with $natsTls }}
+        - name: nats-tls
+          secret: {secretName: {{ . }}, defaultMode: 0440, items: [{key: ca.crt, path: ca.crt}]}
+        {{- end }}
+        {{- with $admin }}
+        - name: admin
           secret: {secretName: {{ . }}, defaultMode: 0440}
         {{- end }}
         {{- with .Values.extraVolumes }}

@@ -1,3 +1,4 @@
+{{- $tls := include "liftbridge.tlsSecret" . }}
 # `helm test RELEASE`: whether all is well in the cluster.
 apiVersion: v1
 kind: Pod
@@ -25,7 +26,11 @@ spec:
       env:
         - name: LIFTBRIDGE_CLIENT_SERVER
           value: {{ include "liftbridge.name" . }}.{{ .Release.Namespace }}.svc:9292
-        {{- if .Values.tls.existingSecret }}
+        {{- with include "liftbridge.adminSecret" . }}
+        - name: LIFTBRIDGE_CLIENT_TOKEN
+          valueFrom: {secretKeyRef: {name: {{ . }}, key: token}}
+        {{- end }}
+        {{- if $tls }}
         - {name: LIFTBRIDGE_CLIENT_TLS_CA, value: /etc/liftbridge/tls/ca.crt}
         - {name: LIFTBRIDGE_CLIENT_TLS_CERT, value: /etc/liftbridge/tls/tls.crt}
         - {name: LIFTBRIDGE_CLIENT_TLS_KEY, value: /etc/liftbridge/tls/tls.key}
@@ -34,11 +39,11 @@ spec:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
         capabilities: {drop: [ALL]}
-      {{- if .Values.tls.existingSecret }}
+      {{- if $tls }}
       volumeMounts:
         - {name: tls, mountPath: /etc/liftbridge/tls, readOnly: true}
       {{- end }}
-  {{- with .Values.tls.existingSecret }}
+  {{- with $tls }}
   volumes:
     - name: tls
       secret: {secretName: {{ . }}, defaultMode: 0444}
