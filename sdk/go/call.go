@@ -91,6 +91,8 @@ type plan struct {
 	turns  *turns
 	// leader is optional. It picks the address that saves a hop from those of the partitions' leaders.
 	leader func(map[int32]string) string
+	// compress turns on zstd for the requests.
+	compress bool
 	// silence replaces maxSilence if it is set.
 	silence time.Duration
 	// alsoRetry has permanent reasons after which this call starts over.
@@ -114,15 +116,19 @@ func (c *Client) persist(ctx context.Context, plan plan, attempt func(*call) err
 				address = leader
 			}
 		}
-		conn, err := c.acquire(address, silences >= slowLinkAfter)
+		conn, err := c.acquire(address, silences >= slowLinkAfter, plan.compress)
 		if err != nil {
 			return err
 		}
 		began, call := time.Now(), newCall(ctx, conn, cmp.Or(plan.silence, maxSilence))
-		err = attempt(call)
-		call.cancel(nil)
-		call.watchdog.Stop()
-		c.release(conn, context.Cause(call.ctx) == errSilent)
+		func() {
+			defer func() { // also if a handler panics
+				call.cancel(nil)
+				call.watchdog.Stop()
+				c.release(conn, context.Cause(call.ctx) == errSilent)
+			}()
+			err = attempt(call)
+		}()
 		if final, ok := err.(finalError); ok {
 			return final.error
 		} else if err == nil || ctx.Err() != nil {
@@ -143,6 +149,7 @@ func (c *Client) persist(ctx context.Context, plan plan, attempt func(*call) err
 		if warnings.due(address + " " + err.Error()) {
 			c.log.Warn("liftbridge: the "+plan.name+" reconnects", "stream", plan.stream, "address", address, "error", err)
 		}
+		c.hooks.retried(plan.name, err)
 		failed = address
 		retries.wait(ctx)
 	}
@@ -185,11 +192,11 @@ func (c *call) expect() { c.watchdog.Reset(c.silence) }
 // relax suspends the watchdog while the server owes no response.
 func (c *call) relax() { c.watchdog.Stop() }
 
-func (c *call) open(method string, headers []string, options ...grpc.CallOption) (err error) {
+func (c *call) open(method string, headers []string) (err error) {
 	description := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
 	ctx := metadata.AppendToOutgoingContext(c.ctx, headers...)
 	c.expect()
-	c.ClientStream, err = c.conn.NewStream(ctx, description, method, append(options, grpc.ForceCodecV2(codec{}))...)
+	c.ClientStream, err = c.conn.NewStream(ctx, description, method, grpc.ForceCodecV2(codec{}))
 	return c.failure(err, nil)
 }
 

@@ -1,5 +1,6 @@
-// Package liftbridge is a client for liftbridge servers, with a producer, subscriptions, members of consumer groups and
-// queue workers. Package pb has the generated stubs for everything else.
+// Package liftbridge is a client for liftbridge servers, with a producer, subscriptions, members of consumer groups,
+// queue workers and keyed streams. Package pb has the generated stubs for everything else, and package liftbridgetest
+// starts a server for tests.
 //
 // Any server accepts any call, so the client connects only to the addresses that it was given. A call that fails
 // temporarily, or whose server falls silent, continues at the next address.
@@ -8,11 +9,10 @@ package liftbridge
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net"
+	"net/url"
 	"slices"
 	"strconv"
 	"sync"
@@ -22,6 +22,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
@@ -36,23 +37,10 @@ const (
 	connectTimeout     = 3 * time.Second // a frozen server accepts TCP connections, but completes no handshake
 	lookupTimeout      = 2 * time.Second
 	maxResponseBytes   = 72 << 20
-	minDataBytes       = 256 // more than the pings that a proxy answers itself
-	callsPerConnection = 90  // HAProxy allows 100, and lets further ones wait forever
+	minDataBytes       = 256         // more than the pings that a proxy answers itself
+	callsPerConnection = 90          // HAProxy allows 100, and lets further ones wait forever
+	resolveInterval    = time.Second // how often a name is resolved again while no connection succeeds
 )
-
-// Config describes how to reach a cluster. Only Addresses is required.
-type Config struct {
-	// Addresses has the host:port of servers or load balancers. Calls are spread over them.
-	Addresses []string
-	// TLS turns TLS on. It may have a client certificate.
-	TLS *tls.Config
-	// Token is asked for a bearer token at the start of each call, so it should cache one. It needs TLS.
-	Token func(context.Context) (string, error)
-	// Logger gets warnings about retries and removed messages. The default is slog.Default().
-	Logger *slog.Logger
-	// DialOptions are applied after the client's own.
-	DialOptions []grpc.DialOption
-}
 
 // A Client holds the connections to a cluster. It is safe for concurrent use.
 type Client struct {
@@ -60,11 +48,18 @@ type Client struct {
 	transport credentials.TransportCredentials
 	options   []grpc.DialOption
 	log       *slog.Logger
+	hooks     Hooks
 	current   atomic.Uint32 // the turn of the address that the stubs use
 
 	mu          sync.Mutex
 	connections []*connection
-	closed      bool
+	producers   []*Producer
+	readers     []*reader
+	appenders   []appender // those that are idle
+	closing     bool       // no producer or reader may start
+	// Whether Close has left the producers open for handlers that were still running.
+	lastReaderCloses bool
+	closed           bool // no call may start
 
 	leadersMu sync.Mutex
 	leaders   leaders
@@ -72,17 +67,19 @@ type Client struct {
 
 type connection struct {
 	*grpc.ClientConn
-	address string
-	arrived atomic.Pointer[time.Time] // when data last came; only an exclusive connection records that
+	address  string
+	compress bool // gRPC compresses either all requests of a connection or none
+	created  time.Time
+	arrived  atomic.Pointer[time.Time] // when data last came; only an exclusive connection records that
 	// Client.mu guards these.
 	calls   int
 	retired bool
 }
 
-// NewClient returns a client, which connects when it is first used.
+// NewClient returns a client, which connects when it is first used. It fails if a setting can never work.
 func NewClient(config Config) (*Client, error) {
-	if len(config.Addresses) == 0 {
-		return nil, errors.New("liftbridge: no address was given")
+	if err := config.resolve(); err != nil {
+		return nil, fmt.Errorf("liftbridge: %w", err)
 	}
 	transport := insecure.NewCredentials()
 	if config.TLS != nil {
@@ -98,57 +95,47 @@ func NewClient(config Config) (*Client, error) {
 		grpc.WithWriteBufferSize(512 << 10), grpc.WithReadBufferSize(512 << 10),
 		grpc.WithStaticStreamWindowSize(4 << 20), grpc.WithStaticConnWindowSize(64 << 20),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseBytes)),
+		grpc.WithDecompressor(zstdDecompressor{}),
 	}
 	if config.Token != nil {
-		if config.TLS == nil {
-			return nil, errors.New("liftbridge: a token needs TLS")
-		}
 		options = append(options, grpc.WithPerRPCCredentials(bearer(config.Token)))
 	}
-	c := &Client{addresses: slices.Clone(config.Addresses), transport: transport,
+	c := &Client{addresses: config.Addresses, transport: transport, hooks: config.Hooks,
 		options: append(options, config.DialOptions...), log: cmp.Or(config.Logger, slog.Default())}
 	c.current.Store(otherTurns.next())
-	for _, address := range c.addresses { // reports an invalid address now
-		conn, err := c.acquire(address, false)
-		if err != nil {
-			return nil, errors.Join(err, c.Close())
-		}
-		c.release(conn, false)
+	conn, err := c.acquire(c.address(c.current.Load()), false, false) // reports invalid DialOptions now
+	if err != nil {
+		return nil, err
 	}
+	c.release(conn, false)
 	return c, nil
-}
-
-// Close closes the connections. Close producers and stop consumers first, because they would fail with ErrClosed.
-func (c *Client) Close() (err error) {
-	c.mu.Lock()
-	connections := c.connections
-	c.connections, c.closed = nil, true
-	c.mu.Unlock()
-	for _, conn := range connections {
-		err = errors.Join(err, conn.Close())
-	}
-	return err
 }
 
 // acquire returns a connection for a call. On an exclusive one, each part of a response shows that the server is alive.
 // On a shared one, a proxy could have got the data from another server.
-func (c *Client) acquire(address string, exclusive bool) (*connection, error) {
+func (c *Client) acquire(address string, exclusive, compress bool) (*connection, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closed {
 		return nil, ErrClosed
 	}
 	for _, conn := range c.connections {
-		if !exclusive && conn.address == address && !conn.retired && conn.calls < callsPerConnection {
+		if !exclusive && conn.address == address && conn.compress == compress && !conn.retired && conn.calls < callsPerConnection {
 			conn.calls++
 			return conn, nil
 		}
 	}
-	conn, transport := &connection{address: address, calls: 1, retired: exclusive}, c.transport
+	conn := &connection{address: address, compress: compress, created: time.Now(), calls: 1, retired: exclusive}
+	transport := c.transport
 	if exclusive {
 		transport = watchedTransport{transport, conn}
 	}
-	opened, err := grpc.NewClient(address, append([]grpc.DialOption{grpc.WithTransportCredentials(transport)}, c.options...)...)
+	options := []grpc.DialOption{grpc.WithTransportCredentials(transport)}
+	if compress {
+		options = append(options, grpc.WithCompressor(zstdCompressor{}))
+	}
+	target := url.URL{Scheme: "dns", Path: "/" + address} // or else gRPC would take a host named "unix" for a scheme
+	opened, err := grpc.NewClient(target.String(), append(options, c.options...)...)
 	if err != nil {
 		return nil, fmt.Errorf("liftbridge: %w", err)
 	}
@@ -157,13 +144,15 @@ func (c *Client) acquire(address string, exclusive bool) (*connection, error) {
 	return conn, nil
 }
 
-// release ends a call. If that has fallen silent, the connection gets no new calls and closes after its last one,
-// because only a new connection lets a TCP balancer choose another server.
+// release ends a call. A retired connection gets no new calls and closes after its last one. It is retired if the call
+// has fallen silent, because only a new connection lets a TCP balancer choose another server. It is also retired if it
+// cannot connect, because gRPC would keep the old IP address of a name for 30 s.
 func (c *Client) release(conn *connection, silent bool) {
+	unreachable := conn.GetState() == connectivity.TransientFailure && time.Since(conn.created) >= resolveInterval
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	conn.calls--
-	if conn.retired = conn.retired || silent; conn.retired && conn.calls == 0 {
+	if conn.retired = conn.retired || silent || unreachable; conn.retired && conn.calls == 0 {
 		c.connections = slices.DeleteFunc(c.connections, func(other *connection) bool { return other == conn })
 		go conn.Close() // it can wait for a write to the silent server
 	}
@@ -194,18 +183,6 @@ func (s watchedSocket) Read(buffer []byte) (int, error) {
 	return n, err
 }
 
-type bearer func(context.Context) (string, error)
-
-func (bearer) RequireTransportSecurity() bool { return true }
-
-func (b bearer) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
-	token, err := b(ctx)
-	if err != nil {
-		return nil, status.Errorf(codes.Unauthenticated, "no token: %v", err)
-	}
-	return map[string]string{"authorization": "Bearer " + token}, nil
-}
-
 // API returns the generated stub. Its unary calls fail with an *Error and are not retried, but see Call.
 func (c *Client) API() pb.APIClient { return pb.NewAPIClient(stubs{c}) }
 
@@ -217,7 +194,7 @@ type stubs struct{ *Client }
 
 func (s stubs) use(call func(*connection) error) error {
 	turn := s.current.Load()
-	conn, err := s.acquire(s.address(turn), false)
+	conn, err := s.acquire(s.address(turn), false, false)
 	if err != nil {
 		return err
 	}
@@ -234,6 +211,11 @@ func (s stubs) Invoke(ctx context.Context, method string, request, response any,
 	return s.use(func(conn *connection) error {
 		var trailer metadata.MD
 		err := conn.Invoke(ctx, method, request, response, append(slices.Clip(options), grpc.Trailer(&trailer))...)
+		if message, ok := request.(proto.Message); ok && status.Code(err) == codes.Internal {
+			if _, err := proto.Marshal(message); err != nil { // gRPC's own error looks like a temporary one
+				return invalid("the request cannot be encoded: %v", err)
+			}
+		}
 		return callError(err, trailer)
 	})
 }
@@ -258,6 +240,12 @@ func (s stubs) NewStream(ctx context.Context, description *grpc.StreamDesc, meth
 // ends. The request must be safe to repeat, so give a Publish or an Append a message id.
 func Call[In, Out any](ctx context.Context, method func(context.Context, In, ...grpc.CallOption) (Out, error),
 	request In) (Out, error) {
+	return retry(ctx, &Hooks{}, "", method, request)
+}
+
+// retry is Call for the library's own calls, whose retries are reported to a hook.
+func retry[In, Out any](ctx context.Context, hooks *Hooks, what string,
+	method func(context.Context, In, ...grpc.CallOption) (Out, error), request In) (Out, error) {
 	var retries retries
 	for {
 		attempt, cancel := context.WithTimeout(ctx, 10*time.Second)
@@ -269,27 +257,8 @@ func Call[In, Out any](ctx context.Context, method func(context.Context, In, ...
 		if !retries.wait(ctx) {
 			return response, fmt.Errorf("%w; the last attempt has failed with %w", context.Cause(ctx), err)
 		}
+		hooks.retried(what, err)
 	}
-}
-
-// EnsureStream creates a stream unless one of that name exists, whatever its settings. The subject defaults to the name.
-func (c *Client) EnsureStream(ctx context.Context, request *pb.CreateStreamRequest) error {
-	if request.Subject == "" && len(request.MoreSubjects) == 0 {
-		request = proto.CloneOf(request)
-		request.Subject = request.Name
-	}
-	var warnings warnings
-	_, err := Call(ctx, func(ctx context.Context, request *pb.CreateStreamRequest, _ ...grpc.CallOption) (any, error) {
-		response, err := c.API().CreateStream(ctx, request)
-		if failure := asError(err); failure != nil && failure.temporary() && warnings.due(err.Error()) {
-			c.log.Warn("liftbridge: cannot create the stream yet", "stream", request.Name, "error", err)
-		}
-		return response, err
-	}, request)
-	if errors.Is(err, ReasonAlreadyExists) {
-		return nil
-	}
-	return err
 }
 
 // leaders is the result of the last lookup, which the calls to all partitions of a stream share.
@@ -308,7 +277,7 @@ func (c *Client) leadersOf(ctx context.Context, address, stream string) map[int3
 	if c.leaders.stream == stream && time.Now().Before(c.leaders.expires) {
 		return c.leaders.addresses
 	}
-	conn, err := c.acquire(address, false)
+	conn, err := c.acquire(address, false, false)
 	if err != nil {
 		return nil
 	}

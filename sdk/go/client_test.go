@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -17,6 +18,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
@@ -33,6 +35,7 @@ type script struct {
 	dials     atomic.Int32
 	down      atomic.Bool // connecting fails
 	slow      bool        // the client receives 10 kB a second
+	log       logBuffer
 	publish   func(int32, pb.API_PublishBatchesServer) error
 	subscribe func(int32, *pb.SubscribeRequest, pb.API_SubscribeBatchesServer) error
 	consume   func(int32, pb.API_ConsumeServer) error
@@ -59,7 +62,8 @@ func (s *script) FetchPartitionMetadata(context.Context, *pb.FetchPartitionMetad
 
 func (s *script) run(t *testing.T, test func(*testing.T, *Client)) {
 	synctest.Test(t, func(t *testing.T) {
-		listener, server := bufconn.Listen(1<<20), grpc.NewServer()
+		allowPings := grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second})
+		listener, server := bufconn.Listen(1<<20), grpc.NewServer(allowPings)
 		pb.RegisterAPIServer(server, s)
 		pb.RegisterQueueServer(server, s)
 		go server.Serve(listener)
@@ -75,11 +79,30 @@ func (s *script) run(t *testing.T, test func(*testing.T, *Client)) {
 			}
 			return conn, err
 		})
-		client := must(NewClient(Config{Addresses: []string{"passthrough:///memory"}, DialOptions: []grpc.DialOption{dial},
-			Logger: slog.New(slog.DiscardHandler)}))
+		client := must(NewClient(Config{Addresses: []string{"127.0.0.1:1"}, IgnoreEnvironment: true,
+			DialOptions: []grpc.DialOption{dial}, Logger: slog.New(slog.NewTextHandler(&s.log, nil))}))
 		defer client.Close()
 		test(t, client)
 	})
+}
+
+type logBuffer struct {
+	mu    sync.Mutex
+	lines []string
+}
+
+func (b *logBuffer) Write(line []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.lines = append(b.lines, string(line))
+	return len(line), nil
+}
+
+// count returns the number of lines that contain a text.
+func (b *logBuffer) count(text string) int {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return strings.Count(strings.Join(b.lines, ""), text)
 }
 
 type slowConn struct{ net.Conn }
@@ -115,6 +138,8 @@ func answer(call pb.API_PublishBatchesServer, delay time.Duration, seen func(*pb
 }
 
 func accept(*pb.PublishBatchRequest) error { return nil }
+
+func ignore(Batch) error { return nil }
 
 // results has the offset or the reason of each message.
 type results []string
@@ -375,7 +400,7 @@ func TestWorkerRepeatsAnUnconfirmedResultWithinItsLease(t *testing.T) {
 }
 
 func TestProduceDoesNotAllocateForEachMessage(t *testing.T) {
-	p := &Producer{config: ProducerConfig{MaxBufferedBytes: 1 << 30, MaxBufferedMessages: 1 << 20}, requestBytes: maxRequestBytes}
+	p := &Producer{client: new(Client), config: ProducerConfig{MaxBufferedBytes: 1 << 30, MaxBufferedMessages: 1 << 20}, requestBytes: maxRequestBytes}
 	key, value := []byte("key"), make([]byte, 256)
 	produce := func() { must(0, p.Produce(t.Context(), Message{key, value, Headers{{"name", key}}}, nil)) }
 	equal(t, testing.AllocsPerRun(10_000, produce), "0")
@@ -391,7 +416,7 @@ func TestSilentConnectionIsReplacedAndKeepsItsOtherCalls(t *testing.T) {
 		other := must(client.API().Consume(t.Context()))
 		ctx, cancel := context.WithTimeout(t.Context(), maxSilence+time.Second)
 		defer cancel()
-		must(0, client.Subscribe(ctx, Subscription{Stream: "s", Partition: 0}, nil))
+		must(0, client.Subscribe(ctx, Subscription{Stream: "s", Partition: 0}, ignore))
 		equal(t, []int{int(s.dials.Load()), len(client.connections)}, "[2 2]")
 		must(0, other.Send(&pb.ConsumeRequest{}))
 		_, err := other.Recv()
@@ -409,7 +434,7 @@ func TestOutageDoesNotUseUpTheRetriesOfAToken(t *testing.T) {
 		return refuse(call, codes.NotFound, ReasonStreamNotFound)
 	}}
 	s.run(t, func(t *testing.T, client *Client) {
-		equal(t, asError(client.Subscribe(t.Context(), Subscription{Stream: "s"}, nil)).Reason, "STREAM_NOT_FOUND")
+		equal(t, asError(client.Subscribe(t.Context(), Subscription{Stream: "s"}, ignore)).Reason, "STREAM_NOT_FOUND")
 	})
 }
 
@@ -514,7 +539,7 @@ func TestEachOfManySilentServersIsLeftInTime(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		must(0, client.Consume(ctx, Member{Group: "g", Streams: []string{"s"}}, nil))
+		must(0, client.Consume(ctx, Member{Group: "g", Streams: []string{"s"}}, ignore))
 		equal(t, errors.Is(producer.Close(ctx), ReasonOutcomeUnknown), "true")
 	})
 }
@@ -551,7 +576,7 @@ func TestMemberWithAFixedIDEndsWhenItIsReplaced(t *testing.T) {
 	s.run(t, func(t *testing.T, client *Client) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		err := client.Consume(ctx, Member{Group: "g", Streams: []string{"s"}, ID: "pod-1"}, nil)
+		err := client.Consume(ctx, Member{Group: "g", Streams: []string{"s"}, ID: "pod-1"}, ignore)
 		equal(t, errors.Is(err, ReasonMemberReplaced), "true")
 	})
 }
@@ -562,5 +587,18 @@ func TestRepeatedCauseIsLoggedAtIntervals(t *testing.T) {
 		equal(t, []bool{w.due("a"), w.due("b"), w.due("a")}, "[true true false]")
 		time.Sleep(warningInterval)
 		equal(t, []bool{w.due("a"), w.due("a")}, "[true false]")
+	})
+}
+
+func TestReadonlyEndBeforeTheStopIsANormalEnd(t *testing.T) {
+	s := &script{subscribe: func(_ int32, _ *pb.SubscribeRequest, call pb.API_SubscribeBatchesServer) error {
+		return refuse(call, codes.ResourceExhausted, ReasonEndOfReadonly)
+	}}
+	s.run(t, func(t *testing.T, client *Client) {
+		read := func(stop Stop) error {
+			return client.Subscribe(t.Context(), Subscription{Stream: "s", Stop: stop}, func(Batch) error { return nil })
+		}
+		equal(t, read(StopAtOffset(20)), "<nil>")
+		equal(t, errors.Is(read(Stop{}), ReasonEndOfReadonly), "true")
 	})
 }

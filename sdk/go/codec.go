@@ -5,8 +5,10 @@ package liftbridge
 
 import (
 	"bytes"
+	"context"
 	"sync"
 	"time"
+	"unicode/utf8"
 	"unsafe"
 
 	"google.golang.org/grpc/mem"
@@ -35,7 +37,14 @@ func (h Headers) Get(key string) []byte {
 	return nil
 }
 
-// A Message is what a producer sends. Its key chooses the partition.
+func headersOf[Value string | []byte](values map[string]Value) (headers Headers) {
+	for key, value := range values {
+		headers = append(headers, Header{key, []byte(value)})
+	}
+	return headers
+}
+
+// A Message is what a producer sends. Its key chooses the partition. A nil key or value is the same as an empty one.
 type Message struct {
 	Key, Value []byte
 	Headers    Headers
@@ -60,6 +69,8 @@ type Batch struct {
 	Stream    string
 	Partition int32
 	Records   []Record
+	ctx       context.Context
+	commit    func(offset int64) error
 }
 
 // codec passes on what is already encoded, receives a *[]byte without decoding it, and leaves the rest to protobuf.
@@ -122,6 +133,23 @@ func appendPrefix(b []byte, number byte, length int) []byte {
 
 func (h *Header) size() int { return fieldSize(len(h.Key)) + fieldSize(len(h.Value)) }
 
+func (h Headers) size() (size int) {
+	for i := range h {
+		size += fieldSize(h[i].size())
+	}
+	return size
+}
+
+// check refuses names with which the server could not decode the whole request.
+func (h Headers) check() error {
+	for i := range h {
+		if !utf8.ValidString(h[i].Key) {
+			return newError(ReasonBadRequest, "the name of a header is not UTF-8")
+		}
+	}
+	return nil
+}
+
 // size returns the length of the message as a BatchMessage.
 func (m *Message) size() (size int) {
 	if len(m.Key) > 0 {
@@ -130,10 +158,7 @@ func (m *Message) size() (size int) {
 	if len(m.Value) > 0 {
 		size += fieldSize(len(m.Value))
 	}
-	for i := range m.Headers {
-		size += fieldSize(m.Headers[i].size())
-	}
-	return size
+	return size + m.Headers.size()
 }
 
 // appendMessage appends an entry of PublishBatchRequest.messages.
@@ -145,8 +170,12 @@ func appendMessage(b []byte, m *Message, size int) []byte {
 	if len(m.Value) > 0 {
 		b = append(appendPrefix(b, 2, len(m.Value)), m.Value...)
 	}
-	for i := range m.Headers {
-		header := &m.Headers[i]
+	return appendHeaders(b, m.Headers)
+}
+
+func appendHeaders(b []byte, headers Headers) []byte {
+	for i := range headers {
+		header := &headers[i]
 		b = appendPrefix(b, 5, header.size())
 		b = append(appendPrefix(b, 1, len(header.Key)), header.Key...)
 		b = append(appendPrefix(b, 2, len(header.Value)), header.Value...)
@@ -208,6 +237,7 @@ type delivery struct {
 	gapFirst, gapNext int64
 	since, until      int64 // of an uncovered period
 	cause             string
+	version           uint64
 }
 
 // decode reuses the slice of records. These refer to b and to one new slice of headers, so a program may keep copies.
@@ -240,6 +270,8 @@ func (d *delivery) decode(b []byte) error {
 			d.until = int64(f.integer)
 		case 9<<3 | bytesField:
 			d.cause = string(f.content)
+		case 11<<3 | varintField:
+			d.version = f.integer
 		case 13<<3 | bytesField:
 			d.Records = append(d.Records, Record{})
 			if !d.Records[len(d.Records)-1].decode(f.content, &headers, len(b)/n) {

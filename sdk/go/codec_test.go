@@ -3,7 +3,6 @@ package liftbridge
 import (
 	"bytes"
 	"fmt"
-	"io"
 	"math/rand/v2"
 	"testing"
 
@@ -195,12 +194,9 @@ func BenchmarkDecode(b *testing.B) {
 func TestCompressionRoundTrip(t *testing.T) {
 	message := events(100)
 	var frame bytes.Buffer
-	writer := must(zstdCompressor{}.Compress(&frame))
-	must(writer.Write(message[:10]))
-	must(writer.Write(message[10:]))
-	must(0, writer.Close())
+	must(0, zstdCompressor{}.Do(&frame, message))
 	size := frame.Len()
-	if got := must(io.ReadAll(must(zstdCompressor{}.Decompress(&frame)))); !bytes.Equal(got, message) || size > len(message)/5 {
+	if got := must(zstdDecompressor{}.Do(&frame)); !bytes.Equal(got, message) || size > len(message)/5 {
 		t.Fatalf("%d bytes became %d and then %d", len(message), size, len(got))
 	}
 }

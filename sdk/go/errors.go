@@ -6,13 +6,15 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"time"
+	"unicode/utf8"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 )
 
-// ErrClosed is returned when a producer or its client has been closed.
+// ErrClosed is returned when a producer or a client is used after Close.
 var ErrClosed = errors.New("liftbridge: closed")
 
 // A Reason says why something has failed. Test for one with errors.Is(err, ReasonStreamNotFound).
@@ -59,6 +61,33 @@ func (e *Error) temporary() bool { return e.Class != ClassPermanent }
 
 func newError(reason Reason, message string) *Error {
 	return &Error{Reason: reason, Class: cmp.Or(classes[reason], ClassPermanent), Message: message}
+}
+
+func invalid(format string, arguments ...any) error {
+	failure := newError(ReasonInvalidArgument, fmt.Sprintf(format, arguments...))
+	failure.code = codes.InvalidArgument
+	return failure
+}
+
+// checkNames refuses names that are empty or that protobuf cannot encode, which a call would retry forever.
+func checkNames(field string, names ...string) error {
+	if len(names) == 0 {
+		return invalid("%s is empty; give at least one name", field)
+	}
+	for _, name := range names {
+		if name == "" || !utf8.ValidString(name) {
+			return invalid("%s has the name %q; give one that is UTF-8 and not empty", field, name)
+		}
+	}
+	return nil
+}
+
+// checkDuration refuses what the protocol's milliseconds cannot express, which is usually a number without a unit.
+func checkDuration(field string, duration time.Duration) error {
+	if duration != 0 && duration < time.Millisecond {
+		return invalid("%s is %v; give a duration such as 30 * time.Second, or 0 for the default", field, duration)
+	}
+	return nil
 }
 
 // inDoubt returns a copy of err which says that the message may be stored.

@@ -5,23 +5,43 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"maps"
+	"math"
+	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"liftbridge.invalid/sdk/pb"
 )
 
-// commitInterval is how long a commit may wait, so that it also covers the responses that have already arrived.
-const commitInterval = 5 * time.Millisecond
+// The defaults of Member.Timeout, and of Member.Concurrency and Worker.Concurrency.
+const (
+	DefaultMemberTimeout = time.Minute
+	DefaultConcurrency   = 1
+)
 
 // maxLateJoins limits how often a member with a fixed id takes that back, because a duplicate may have it instead.
 const maxLateJoins = 3
 
-// A Member describes a member of a consumer group. Group and Streams are required. A new group begins at the oldest
-// message.
+// ErrPartitionLost is the error of Batch.Commit if the partition may have another owner by now. If a handler returns it,
+// or an error that wraps it, the member rejoins its group instead of ending.
+var ErrPartitionLost error = newError(ReasonAborted, "the member has lost the partition, so its records may be delivered again")
+
+var errOldServer error = newError(ReasonUnimplemented, "the server cannot pause a partition or commit part of a batch; upgrade it")
+
+// A Member describes a member of a consumer group. Group and Streams are required.
+//
+// At most Concurrency of the member's functions, including its handler, run at the same time, and never two for the same
+// partition.
 type Member struct {
-	Group   string
+	Group string
+	// Streams has names, or prefixes with a final star, such as "orders.*", which also match streams created later.
 	Streams []string
+	// Start is where the group begins in streams that it has not read. The default is the oldest message.
+	Start Position
+	// Concurrency is how many partitions are handled at the same time. The default is 1.
+	Concurrency int
 	// ID is the consumer id, which is random by default. The partitions of a member that was killed can wait for Timeout
 	// plus 15 s, unless it restarts with the same ID, such as a pod name. The ID must be unique among the running
 	// members, because Consume fails with ReasonMemberReplaced when another call takes it.
@@ -30,21 +50,43 @@ type Member struct {
 	// groups.consumer.timeout) for a member that was killed; see ID.
 	Timeout time.Duration
 	// StartAt returns the first offset to read in an assigned partition, instead of the group's position. A program that
-	// stores offsets together with its results uses this to handle each message exactly once. It never runs at the same
-	// time as the handler.
+	// stores offsets together with its results uses this to handle each message exactly once.
 	StartAt func(stream string, partition int32) (int64, error)
+	// OnAssigned is called before the first batch of a partition, and one of the others after the last. OnRevoked is
+	// called before the partition is handed over, also when the member stops. OnLost is called if another member may
+	// already have the partition, because the call has broken or timed out.
+	OnAssigned, OnRevoked, OnLost func(stream string, partition int32)
+	// Pauses lets the program pause partitions of this member.
+	Pauses *Pauses
 	// Compress asks for responses in zstd.
 	Compress bool
 }
 
-// Consume joins a group and calls handle with the records of its partitions, one batch at a time. A batch is committed
+// Consume joins a group and calls handle with the records of its partitions, in order within each. A batch is committed
 // when handle returns nil, so each message is handled at least once.
 //
 // When ctx ends, Consume commits what is handled, leaves the group and returns nil. If handle or StartAt fails, it does
-// the same and returns that error.
+// the same and returns that error. If one of them panics, it does the same before the panic continues.
 func (c *Client) Consume(ctx context.Context, m Member, handle func(Batch) error) error {
 	open := &pb.ConsumeOpen{GroupId: m.Group, ConsumerId: cmp.Or(m.ID, rand.Text()), Streams: m.Streams,
-		TimeoutMs: uint32(m.Timeout.Milliseconds())}
+		TimeoutMs: uint32(min(m.Timeout.Milliseconds(), math.MaxUint32)), Concurrency: uint32(m.Concurrency)}
+	if m.Start != Earliest() {
+		open.Start = &pb.GroupStart{Position: m.Start.kind(), Offset: m.Start.offset, Timestamp: m.Start.timestamp}
+	}
+	err := cmp.Or(checkNames("Member.Group", m.Group), checkNames("Member.Streams", m.Streams...),
+		checkNames("Member.ID", open.ConsumerId), checkDuration("Member.Timeout", m.Timeout))
+	if err != nil {
+		return err
+	} else if m.Concurrency < 0 {
+		return invalid("Member.Concurrency is %d; use 0 for the default", m.Concurrency)
+	} else if handle == nil {
+		return errNoHandler
+	}
+	m.Concurrency, m.Pauses = cmp.Or(m.Concurrency, DefaultConcurrency), cmp.Or(m.Pauses, new(Pauses))
+	return c.runReader(ctx, func(ctx context.Context) error { return c.consume(ctx, m, open, handle) })
+}
+
+func (c *Client) consume(ctx context.Context, m Member, open *pb.ConsumeOpen, handle func(Batch) error) error {
 	plan := plan{name: "member of " + m.Group, stream: strings.Join(m.Streams, ","), turns: &memberTurns,
 		alsoRetry: []Reason{ReasonAborted}}
 	// Only an abandoned call of this member can have taken a random id. Two processes with a fixed one would keep
@@ -57,9 +99,8 @@ func (c *Client) Consume(ctx context.Context, m Member, handle func(Batch) error
 		if err := call.open(pb.API_Consume_FullMethodName, responseCompression(m.Compress)); err != nil {
 			return err
 		}
-		call.send(&pb.ConsumeRequest{Open: open})
-		s := &membership{Member: m, client: c, call: call, handle: handle, responses: make(chan []byte, 1024)}
-		go s.receive()
+		s := newMembership(c, m, call, handle)
+		defer m.Pauses.attach(s, open)()
 		err := s.run(ctx)
 		if err == errSilent && !call.answered.Load() {
 			lateJoins = min(lateJoins+1, maxLateJoins)
@@ -71,111 +112,66 @@ func (c *Client) Consume(ctx context.Context, m Member, handle func(Batch) error
 	})
 }
 
-// A membership is one Consume call.
-type membership struct {
-	Member
-	client    *Client
-	call      *call
-	handle    func(Batch) error
-	responses chan []byte // closed when the call has ended
-	ended     error       // set before that
-
-	handled, committed uint64
-	committedAt        time.Time
+// Commit stores the group's position behind a record of the batch, and waits until that is done. If the handler fails
+// later, only the records after it are delivered again. Only a member's handler can commit, and only while it runs.
+//
+// Commit fails with ErrPartitionLost if the member has lost the partition or its call has broken.
+func (b Batch) Commit(record Record) error {
+	if b.commit == nil {
+		return invalid("only a batch of Consume can be committed")
+	}
+	return b.commit(record.Offset)
 }
 
-func (s *membership) receive() {
-	defer close(s.responses)
-	for {
-		var response []byte
-		if s.ended = s.call.receive(&response); s.ended != nil {
-			s.call.cancel(nil)
-			return
-		}
-		s.responses <- response
-	}
+// Pauses is the set of a member's paused partitions, which is empty at first. It is safe for concurrent use, also in
+// handlers. A pause lasts until Resume, even if the member reconnects, or gets the partition only later.
+type Pauses struct {
+	mu      sync.Mutex // it is locked before that of a membership
+	paused  map[partitionName]bool
+	members []*membership
 }
 
-func (s *membership) run(ctx context.Context) error {
-	var d delivery
-	for ctx.Err() == nil && s.call.ctx.Err() == nil {
-		if len(s.responses) == 0 {
-			s.commit(nil)
-			s.call.expect()
-		}
-		select {
-		case <-ctx.Done():
-		case response, open := <-s.responses:
-			if !open {
-				return s.ended
-			}
-			s.call.relax()
-			if err := d.decode(response); err != nil {
-				s.call.cancel(nil)
-				_ = s.drain()
-				return err
-			} else if err = s.process(&d); err != nil {
-				s.leave()
-				return finalError{err}
-			}
-		}
+// Pause lets no further batch of a partition start. It does not wait for a running one. The member keeps the partition,
+// and Member.Timeout does not limit the pause.
+func (p *Pauses) Pause(stream string, partition int32) error {
+	if err := checkNames("the stream to pause", stream); err != nil {
+		return err
+	} else if partition < 0 {
+		return invalid("the partition to pause is %d; give one from 0", partition)
 	}
-	if ctx.Err() != nil {
-		s.leave()
-		return nil
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if slices.ContainsFunc(p.members, (*membership).hasOldServer) {
+		return errOldServer
+	} else if p.paused == nil {
+		p.paused = map[partitionName]bool{}
 	}
-	return s.drain() // the remaining responses cannot be committed, and will be delivered again
-}
-
-func (s *membership) process(d *delivery) error {
-	var starts []*pb.PartitionStart
-	switch {
-	case len(d.Records) > 0:
-		if err := s.handle(d.Batch); err != nil {
-			return err
-		}
-	case d.kind == pb.ConsumeResponse_ASSIGNED && s.StartAt != nil:
-		offset, err := s.StartAt(d.Stream, d.Partition)
-		if err != nil {
-			return err
-		}
-		starts = []*pb.PartitionStart{{Stream: d.Stream, Partition: d.Partition, Offset: offset}}
-	case d.kind == pb.ConsumeResponse_GAP:
-		s.client.log.Warn("liftbridge: messages were removed before the group has read them", "group", s.Group,
-			"stream", d.Stream, "partition", d.Partition, "first", d.gapFirst, "next", d.gapNext)
-	case d.kind == pb.ConsumeResponse_UNCOVERED:
-		s.client.log.Warn("liftbridge: messages of the period since the group's start may be missing", "group", s.Group,
-			"stream", d.Stream, "partition", d.Partition, "since", time.Unix(0, d.since), "until", time.Unix(0, d.until),
-			"cause", d.cause)
-	}
-	s.handled = d.id
-	// The server measures the round trip with the commits of responses without records.
-	if len(d.Records) == 0 || time.Since(s.committedAt) >= commitInterval {
-		s.commit(starts)
+	p.paused[partitionName{stream, partition}] = true
+	for _, s := range p.members {
+		s.setPaused(partitionName{stream, partition}, true)
 	}
 	return nil
 }
 
-func (s *membership) commit(starts []*pb.PartitionStart) {
-	if s.handled > s.committed {
-		s.call.send(&pb.ConsumeRequest{Commit: s.handled, Starts: starts})
-		s.committed, s.committedAt = s.handled, time.Now()
+// Resume continues a paused partition at its first record that is not handled.
+func (p *Pauses) Resume(stream string, partition int32) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	delete(p.paused, partitionName{stream, partition})
+	for _, s := range p.members {
+		s.setPaused(partitionName{stream, partition}, false)
 	}
 }
 
-// leave returns when the server has stored the commits and removed the member.
-func (s *membership) leave() {
-	s.call.expect()
-	s.commit(nil)
-	_ = s.call.CloseSend() // it never fails
-	if err := s.drain(); err != errEnded {
-		s.client.log.Warn("liftbridge: the member could not leave, so its last messages may be delivered again",
-			"group", s.Group, "error", err)
+// attach sends the first request of a call, with the current pauses, and passes later ones on until detach is called.
+func (p *Pauses) attach(s *membership, open *pb.ConsumeOpen) (detach func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	s.open(open, maps.Keys(p.paused))
+	p.members = append(p.members, s)
+	return func() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.members = slices.DeleteFunc(p.members, func(other *membership) bool { return other == s })
 	}
-}
-
-func (s *membership) drain() error {
-	for range s.responses {
-	}
-	return s.ended
 }

@@ -18,9 +18,7 @@ import (
 	"strconv"
 	"sync"
 	"time"
-	"unicode/utf8"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
@@ -38,6 +36,13 @@ const (
 	linger = 20 * time.Millisecond
 )
 
+// The defaults of ProducerConfig.
+const (
+	DefaultMaxBufferedBytes    = 32 << 20
+	DefaultMaxBufferedMessages = 100_000
+	DefaultDeliveryTimeout     = 2 * time.Minute
+)
+
 // ProducerConfig describes a producer. Only Stream is required.
 type ProducerConfig struct {
 	Stream string
@@ -47,6 +52,8 @@ type ProducerConfig struct {
 	// DeliveryTimeout is the time after which an unanswered message fails with ReasonOutcomeUnknown. The default is
 	// two minutes.
 	DeliveryTimeout time.Duration
+	// Spread distributes the messages without a key over all partitions, so they have no common order.
+	Spread bool
 	// Compress turns on zstd for the requests.
 	Compress bool
 }
@@ -75,8 +82,9 @@ type Producer struct {
 	bufferedBytes int
 	requestBytes  int           // the size at which a request is full
 	largestSent   int           // the size of the largest request since the last one that was too large
-	progress      chan struct{} // closed and replaced when results have been reported
+	progress      chan struct{} // closed and replaced when results have been reported, or a closed producer gets some
 	closed        bool
+	inCallbacks   bool
 	inFlight      int      // requests that the current call has not answered, even if they have timed out
 	lastFailure   error    // of the last call, unless a response has arrived since
 	silences      int      // calls that have fallen silent since the last response
@@ -121,37 +129,51 @@ func (r *request) refusal(refusal *pb.PublishAsyncError) error {
 	return err
 }
 
-// NewProducer starts a producer, which must be closed.
+// NewProducer starts a producer, which runs until it or the client is closed.
 func (c *Client) NewProducer(config ProducerConfig) (*Producer, error) {
-	if config.Stream == "" || !utf8.ValidString(config.Stream) {
-		return nil, errors.New("liftbridge: a producer needs the name of a stream")
+	if err := checkNames("ProducerConfig.Stream", config.Stream); err != nil {
+		return nil, err
 	} else if config.MaxBufferedBytes < 0 || config.MaxBufferedMessages < 0 || config.DeliveryTimeout < 0 {
-		return nil, errors.New("liftbridge: the limits of a producer must not be negative")
+		return nil, invalid("a limit in ProducerConfig is negative; use 0 for the default")
 	}
-	config.MaxBufferedBytes = cmp.Or(config.MaxBufferedBytes, 32<<20)
-	config.MaxBufferedMessages = cmp.Or(config.MaxBufferedMessages, 100_000)
-	config.DeliveryTimeout = cmp.Or(config.DeliveryTimeout, 2*time.Minute)
+	config.MaxBufferedBytes = cmp.Or(config.MaxBufferedBytes, DefaultMaxBufferedBytes)
+	config.MaxBufferedMessages = cmp.Or(config.MaxBufferedMessages, DefaultMaxBufferedMessages)
+	config.DeliveryTimeout = cmp.Or(config.DeliveryTimeout, DefaultDeliveryTimeout)
 	ctx, stop := context.WithCancel(context.Background())
 	p := &Producer{client: c, config: config, id: rand.Uint64() | 1, stop: stop,
 		sendable: make(chan struct{}, 1), reportable: make(chan struct{}, 1), progress: make(chan struct{}),
 		requestBytes: min(maxRequestBytes, config.MaxBufferedBytes/2)}
-	p.running.Go(func() { p.publish(ctx) })
-	p.running.Go(p.report)
+	p.running.Add(1) // before Client.Close can find the producer
+	remove, err := enroll(c, &c.producers, p)
+	if err != nil {
+		stop()
+		return nil, err
+	}
+	go func() {
+		defer p.running.Done()
+		defer remove()
+		var reporting sync.WaitGroup
+		reporting.Go(p.report)
+		p.publish(ctx)
+		reporting.Wait()
+	}()
 	return p, nil
 }
 
-// Produce copies a message into the buffer, and blocks while that is full. The context limits only this wait.
+// Produce copies a message into the buffer, and blocks while that is full. The context limits only this wait, and
+// is passed to Hooks.Inject.
 //
 // Unless Produce returns an error, done is called exactly once with the result. Callbacks run one at a time in the order
-// of their messages, so they must not wait for Produce, Flush or Close. If done is nil, a failure is logged, and
+// of their messages, so they must not wait for Produce or Flush. If done is nil, a failure is logged, and
 // makes the next Flush or Close fail.
 func (p *Producer) Produce(ctx context.Context, message Message, done func(Ack, error)) error {
-	for i := range message.Headers {
-		if !utf8.ValidString(message.Headers[i].Key) { // the server could not decode the whole request
-			return newError(ReasonBadRequest, "the name of a header is not UTF-8")
-		}
+	injected := p.client.hooks.inject(ctx)
+	if err := message.Headers.check(); err != nil {
+		return err
+	} else if err = injected.check(); err != nil {
+		return err
 	}
-	length := message.size()
+	length := message.size() + injected.size()
 	size := fieldSize(length)
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -164,7 +186,7 @@ func (p *Producer) Produce(ctx context.Context, message Message, done func(Ack, 
 		return ErrClosed
 	}
 	r := p.openRequest(size)
-	*r.open = appendMessage(*r.open, &message, length)
+	*r.open = appendHeaders(appendMessage(*r.open, &message, length), injected)
 	r.callbacks = append(r.callbacks, done)
 	r.size += size
 	p.bufferedBytes += size
@@ -237,24 +259,56 @@ func (p *Producer) takeUnheard() error {
 }
 
 // Close flushes and stops the producer, and fails as Flush does. If ctx ends first, the unanswered messages fail with
-// ReasonOutcomeUnknown.
+// ReasonOutcomeUnknown. If a callback calls Close, that waits only for the answers, and the other callbacks run later.
 func (p *Producer) Close(ctx context.Context) error {
 	p.mu.Lock()
 	p.closed = true
 	p.mu.Unlock()
-	err := p.Flush(ctx)
+	err := p.flushFromAnywhere(ctx)
 	p.mu.Lock()
 	unanswered := p.unanswered("before the producer was closed")
 	p.mu.Unlock()
 	p.failAll(unanswered)
 	p.stop()
-	p.running.Wait()
+	if !p.isInCallback() {
+		p.running.Wait()
+	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if unheard := p.takeUnheard(); unheard != nil {
 		return errors.Join(err, unheard)
 	}
 	return err
+}
+
+func (p *Producer) isInCallback() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.inCallbacks && isInside((*Producer).runCallbacks)
+}
+
+func (p *Producer) flushFromAnywhere(ctx context.Context) error {
+	if p.isInCallback() {
+		return p.awaitAnswers(ctx)
+	}
+	return p.Flush(ctx)
+}
+
+// awaitAnswers needs its own timeout, because the goroutine that enforces the delivery timeout is the caller.
+func (p *Producer) awaitAnswers(ctx context.Context) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, p.config.DeliveryTimeout)
+	defer cancel()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for err == nil && p.oldestUnanswered() != nil {
+		err = p.awaitProgress(ctx)
+	}
+	return err
+}
+
+func (p *Producer) announceProgress() {
+	close(p.progress)
+	p.progress = make(chan struct{})
 }
 
 func (p *Producer) failAll(err error) {
@@ -276,6 +330,9 @@ func (p *Producer) settle(r *request, response *pb.PublishBatchResponse, err err
 		r.sealed.Free()
 		r.sealed, r.response, r.err = nil, response, err
 		signal(p.reportable)
+		if p.closed {
+			p.announceProgress()
+		}
 	}
 }
 
@@ -294,14 +351,15 @@ func (p *Producer) report() {
 			}
 			if r.settled() {
 				p.queue[0], p.queue = nil, p.queue[1:]
+				p.inCallbacks = true
 				p.mu.Unlock()
 				unheard := p.runCallbacks(r)
 				p.mu.Lock()
+				p.inCallbacks = false
 				p.unheard = failures{p.unheard.count + unheard.count, cmp.Or(p.unheard.first, unheard.first)}
 				p.reported += uint64(len(r.callbacks))
 				p.bufferedBytes -= r.size
-				close(p.progress)
-				p.progress = make(chan struct{})
+				p.announceProgress()
 				continue
 			}
 			timeout.Reset(left)
@@ -331,13 +389,15 @@ func (p *Producer) runCallbacks(r *request) (unheard failures) {
 	} else if failure == nil && len(offsets) != len(r.callbacks) {
 		failure = newError(ReasonOutcomeUnknown, "the response has the wrong number of offsets")
 	}
-	refused := map[int]error{}
+	refused, first := map[int]error{}, failure
 	for _, refusal := range r.response.GetRefusals() {
 		err := r.refusal(refusal.Error)
+		first = cmp.Or(first, err)
 		for _, index := range refusal.Indexes {
 			refused[int(index)] = err
 		}
 	}
+	p.client.hooks.published(p.config.Stream, len(r.callbacks), r.size, r.created, first)
 	for i, done := range r.callbacks {
 		ack, err := Ack{Partition: -1, Offset: -1}, failure
 		if err == nil && len(refused) > 0 {
@@ -363,12 +423,13 @@ func (p *Producer) runCallbacks(r *request) (unheard failures) {
 // publish keeps a call open while there are messages. A permanent error fails those that are buffered, and later ones
 // get a new call, because somebody may have corrected the cause.
 func (p *Producer) publish(ctx context.Context) {
-	plan := plan{name: "producer", stream: p.config.Stream, turns: &producerTurns, leader: func(leaders map[int32]string) string {
+	plan := plan{name: "producer", stream: p.config.Stream, turns: &producerTurns, compress: p.config.Compress}
+	plan.leader = func(leaders map[int32]string) string {
 		if len(leaders) > 1 {
 			return ""
 		}
 		return leaders[0]
-	}}
+	}
 	for p.awaitMessages(ctx) {
 		err := p.client.persist(ctx, plan, func(c *call) error { return p.attempt(ctx, c) })
 		if err != nil && !(errors.Is(err, ReasonMessageTooLarge) && p.shrink(err)) {
@@ -406,12 +467,8 @@ func (p *Producer) attempt(ctx context.Context, c *call) (err error) {
 	// Close has settled all requests by now. Servers and proxies limit how many calls a client may cancel, so the call
 	// gets a moment to end by itself.
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(time.Second, func() { c.cancel(nil) }) })()
-	var options []grpc.CallOption
-	if p.config.Compress {
-		options = append(options, grpc.UseCompressor(zstdName))
-	}
 	// The notices of delays tell a server that throttles from one that hangs.
-	if err = c.open(pb.API_PublishBatches_FullMethodName, []string{"liftbridge-delays", "1"}, options...); err == nil {
+	if err = c.open(pb.API_PublishBatches_FullMethodName, []string{"liftbridge-delays", "1"}); err == nil {
 		var sending sync.WaitGroup
 		sending.Go(func() { p.send(ctx, c) })
 		err = p.receive(c)
@@ -497,6 +554,9 @@ func (p *Producer) encode(r *request) mem.BufferSlice {
 	head := &pb.PublishBatchRequest{Stream: p.config.Stream, Partition: int32(pb.PublishRequest_PARTITION_BY_KEY),
 		AckPolicy: pb.AckPolicy_ALL, CorrelationId: strconv.FormatUint(r.number, 10),
 		Producer: p.id, Number: r.number, Unacked: uint32(r.number - p.oldestUnanswered().number)}
+	if p.config.Spread {
+		head.Partition = int32(pb.PublishRequest_PARTITION_SPREAD)
+	}
 	if r.firstSent.IsZero() {
 		r.firstSent = time.Now()
 	} else {

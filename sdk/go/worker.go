@@ -4,11 +4,14 @@
 //   - A job starts only while the server is known to hold the worker's reserve in its partition.
 //   - A started job stays in its partition's list until it is lost or its result is confirmed, so that a new call can
 //     claim it and repeat the result.
+//   - Starts and results are sent at once, except between short jobs, where they wait for at most batchFor. A job that
+//     crashes the process meanwhile comes again as a suspect, whose start and result never wait.
 //   - One lock guards all state. Requests are sent under it, which keeps their sequences in order.
 
 package liftbridge
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -25,13 +28,17 @@ import (
 )
 
 const (
-	maxCredit = 10_000
+	maxCredit     = 10_000
+	maxDeliveries = 1_000_000
 	// workerSilence leaves time to continue at another server before the lease of 10 s ends.
 	workerSilence = 6 * time.Second
 	// partitionsInterval is how often a worker looks for added partitions.
 	partitionsInterval = 3 * time.Second
 	// busyFor is how long a partition keeps its share of the credit after its last job has arrived.
 	busyFor = 2 * time.Second
+	// A request would cost much of the time of a job below shortJob, so such jobs share one for batchFor.
+	shortJob = 500 * time.Microsecond
+	batchFor = 2 * time.Millisecond
 )
 
 // ErrReject turns a job into a dead letter at once. A handler returns it, or an error that wraps it.
@@ -42,6 +49,28 @@ type Worker struct {
 	Stream, Group string
 	// Concurrency is how many jobs run at the same time. The default is 1.
 	Concurrency int
+
+	// The following settings belong to the queue, so they apply to all its workers. A zero value leaves a setting
+	// unchanged, and one that an operator has set takes precedence.
+
+	// MaxDeliveries is the number of deliveries after which a job becomes a dead letter. A new queue has 5.
+	MaxDeliveries int
+	// RetryDelay is the delay after a job's first failure. It doubles with each further one, up to MaxRetryDelay. A new
+	// queue has 1 s and 5 minutes.
+	RetryDelay, MaxRetryDelay time.Duration
+	// Ordered runs the jobs of each key one at a time, in the order of their offsets. The queue then stays ordered.
+	Ordered bool
+}
+
+// Delay returns the header that keeps a message from workers for some time after it is stored. Other readers get the
+// message at once.
+func Delay(delay time.Duration) Header {
+	return Header{"Liftbridge-Delay", fmt.Appendf(nil, "%dms", max(delay, 0).Milliseconds())}
+}
+
+// DeliverAt is like Delay, for a point in time.
+func DeliverAt(due time.Time) Header {
+	return Header{"Liftbridge-Deliver-At", fmt.Appendf(nil, "%d.%09d", timestampOf(due)/1e9, timestampOf(due)%1e9)}
 }
 
 // A Job is a message that a worker has to handle.
@@ -49,6 +78,7 @@ type Job struct {
 	Record
 	Partition int32
 	Delivery  int // 1 the first time
+	ctx       context.Context
 }
 
 // Work runs the jobs of all partitions, each at least once. If handle fails or panics, its job is retried later.
@@ -56,12 +86,30 @@ type Job struct {
 // When ctx ends, Work finishes the running jobs, gives the others back and returns nil. After a permanent error, it does
 // the same and returns that error.
 func (c *Client) Work(ctx context.Context, config Worker, handle func(Job) error) error {
-	config.Concurrency = max(config.Concurrency, 1)
-	w := &worker{Worker: config, id: rand.Text(), handle: handle, log: c.log}
-	w.startable.L = &w.mu
+	err := cmp.Or(checkNames("Worker.Stream", config.Stream), checkNames("Worker.Group", config.Group),
+		checkDuration("Worker.RetryDelay", config.RetryDelay), checkDuration("Worker.MaxRetryDelay", config.MaxRetryDelay))
+	if err != nil {
+		return err
+	} else if config.MaxDeliveries < 0 || config.MaxDeliveries > maxDeliveries {
+		return invalid("Worker.MaxDeliveries is %d; give at most %d, or 0 to leave it unchanged", config.MaxDeliveries, maxDeliveries)
+	} else if max(config.RetryDelay, config.MaxRetryDelay).Milliseconds() > math.MaxUint32 {
+		return invalid("a retry delay of the Worker is too long; give at most 49 days")
+	} else if config.Concurrency < 0 {
+		return invalid("Worker.Concurrency is %d; use 0 for the default", config.Concurrency)
+	} else if handle == nil {
+		return errNoHandler
+	}
+	return c.runReader(ctx, func(ctx context.Context) error { return c.work(ctx, config, handle) })
+}
+
+func (c *Client) work(ctx context.Context, config Worker, handle func(Job) error) error {
+	config.Concurrency = cmp.Or(config.Concurrency, DefaultConcurrency)
 	working, stop := context.WithCancel(ctx)
 	defer stop()
-	connected, disconnect := context.WithCancel(context.WithoutCancel(ctx))
+	w := &worker{Worker: config, id: rand.Text(), handle: handle, log: c.log, hooks: &c.hooks,
+		working: working, values: context.WithoutCancel(ctx)}
+	w.startable.L = &w.mu
+	connected, disconnect := context.WithCancel(w.values)
 	defer disconnect()
 	var handlers, calls sync.WaitGroup
 	failure := firstError{cancel: stop}
@@ -91,7 +139,7 @@ func (c *Client) Work(ctx context.Context, config Worker, handle func(Job) error
 // awaitPartitions returns the number of partitions once it exceeds known, or when ctx ends.
 func (c *Client) awaitPartitions(ctx context.Context, stream string, known int, fail func(error)) int {
 	for {
-		found, err := Call(ctx, c.API().FetchMetadata, &pb.FetchMetadataRequest{Streams: []string{stream}})
+		found, err := retry(ctx, &c.hooks, "metadata", c.API().FetchMetadata, &pb.FetchMetadataRequest{Streams: []string{stream}})
 		if ctx.Err() == nil {
 			fail(err)
 		}
@@ -118,9 +166,12 @@ const (
 
 type worker struct {
 	Worker
-	id     string
-	handle func(Job) error
-	log    *slog.Logger
+	id      string
+	handle  func(Job) error
+	log     *slog.Logger
+	hooks   *Hooks
+	working context.Context // no job starts after it has ended
+	values  context.Context // the parent of the jobs' contexts
 
 	mu         sync.Mutex
 	startable  sync.Cond
@@ -128,6 +179,7 @@ type worker struct {
 	partitions []*partition
 	reserve    []*heldJob // in the order of arrival
 	running    int
+	batching   bool // whether a timer will send the unsent requests
 	lastStart  time.Time
 	duration   time.Duration // the moving average of a job, or 0 before the first
 }
@@ -135,6 +187,8 @@ type worker struct {
 type heldJob struct {
 	Job
 	from     *partition
+	cancel   context.CancelFunc // set when the job starts
+	suspect  bool               // whether it may have been with a worker before
 	finished bool
 	err      error
 	reportIn uint64 // the sequence of the request with its result
@@ -191,8 +245,11 @@ func (w *worker) runJobs() {
 	var previous *heldJob
 	for {
 		job := w.startJob()
-		if previous != nil { // often, its result shares a request with the start of the next job
-			previous.from.flush()
+		if job == nil || previous == nil || job.suspect || previous.suspect || w.duration >= shortJob {
+			w.flushUnsent()
+		} else if !w.batching {
+			w.batching = true
+			time.AfterFunc(batchFor, w.endBatch)
 		}
 		if previous = job; job == nil {
 			if w.phase != serving {
@@ -201,10 +258,10 @@ func (w *worker) runJobs() {
 			w.startable.Wait()
 			continue
 		}
-		job.from.flush()
 		w.mu.Unlock()
 		began := time.Now()
 		err := w.run(job.Job)
+		job.cancel()
 		took := max(time.Since(began), time.Microsecond)
 		w.mu.Lock()
 		if w.running--; w.duration == 0 {
@@ -213,6 +270,21 @@ func (w *worker) runJobs() {
 		w.duration += (took - w.duration) / 8
 		job.finished, job.err = true, err
 		job.from.report(job)
+	}
+}
+
+func (w *worker) endBatch() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.batching = false
+	w.flushUnsent()
+}
+
+func (w *worker) flushUnsent() {
+	for _, p := range w.partitions {
+		if p.line != nil && p.line.unsent != nil {
+			p.flush()
+		}
 	}
 }
 
@@ -226,17 +298,19 @@ func (w *worker) run(job Job) (err error) {
 				"offset", job.Offset, "error", err, "stack", string(debug.Stack()))
 		}
 	}()
-	return w.handle(job)
+	call := handlerCall{log: w.log, group: w.Group, stream: w.Stream, partition: job.Partition, offset: job.Offset}
+	return call.run(func() error { return w.hooks.handleJob(w.Stream, job, w.handle) })
 }
 
 func (w *worker) startJob() *heldJob {
 	i := slices.IndexFunc(w.reserve, func(job *heldJob) bool { return job.from.line.sinceReceived() < job.from.line.reserveFor })
-	if i < 0 || w.phase != serving {
+	if i < 0 || w.working.Err() != nil {
 		return nil
 	}
 	job := w.reserve[i]
 	copy(w.reserve[1:], w.reserve[:i])
 	w.reserve[0], w.reserve = nil, w.reserve[1:]
+	job.ctx, job.cancel = context.WithCancel(w.values)
 	job.from.started[job.Offset] = job
 	request := job.from.line.request()
 	request.Start = append(request.Start, job.Offset)
@@ -360,7 +434,9 @@ func (p *partition) connect(c *call) *line {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.attempts++
-	open := &pb.Open{Stream: p.Stream, Partition: p.number, Group: p.Group, Worker: p.id, Attempt: p.attempts}
+	open := &pb.Open{Stream: p.Stream, Partition: p.number, Group: p.Group, Worker: p.id, Attempt: p.attempts,
+		MaxDeliver: uint32(p.MaxDeliveries), Ordered: p.Ordered,
+		RetryDelayMs: uint32(p.RetryDelay.Milliseconds()), MaxRetryDelayMs: uint32(p.MaxRetryDelay.Milliseconds())}
 	p.line = &line{call: c, began: time.Now(), sequence: 1, unsent: &pb.WorkRequest{Sequence: 1, Open: open, Extend: true}}
 	for _, job := range p.started {
 		open.Working = append(open.Working, &pb.Started{Offset: job.Offset, Delivery: uint32(job.Delivery)})
@@ -402,6 +478,9 @@ func (p *partition) apply(l *line, response *pb.WorkResponse) {
 		lost := map[int64]bool{}
 		for _, offset := range response.Lost {
 			lost[offset] = true
+			if job := p.started[offset]; job != nil {
+				job.cancel()
+			}
 			delete(p.started, offset)
 		}
 		p.dropReserve(func(job *heldJob) bool { return lost[job.Offset] })
@@ -426,16 +505,16 @@ func (p *partition) apply(l *line, response *pb.WorkResponse) {
 	}
 	for i, sent := range response.Jobs {
 		job := &heldJob{from: p, Job: Job{Partition: p.number, Delivery: 1, Record: Record{Offset: sent.Offset, Key: sent.Key,
-			Value: sent.Value, Subject: sent.Subject, ReplySubject: sent.ReplySubject, timestamp: sent.Timestamp}}}
-		for key, value := range sent.Headers {
-			job.Headers = append(job.Headers, Header{key, value})
-		}
+			Value: sent.Value, Headers: headersOf(sent.Headers), Subject: sent.Subject, ReplySubject: sent.ReplySubject,
+			timestamp: sent.Timestamp}}}
 		if i < len(response.Deliveries) {
-			job.Delivery = int(response.Deliveries[i])
+			job.Delivery, job.suspect = int(response.Deliveries[i]), true
 		}
 		p.reserve, p.lastJob = append(p.reserve, job), time.Now()
 	}
-	p.flush()
+	if l.unsent == nil { // otherwise the end of the batch flushes
+		p.flush()
+	}
 	if len(p.reserve) > 0 {
 		p.startable.Broadcast()
 	}

@@ -1,22 +1,13 @@
 package liftbridge
 
 import (
-	"bytes"
 	"io"
 	"sync"
 
 	"github.com/klauspost/compress/zstd"
-	"google.golang.org/grpc/encoding"
 )
 
 const zstdName = "zstd"
-
-// gRPC comes only with gzip, which takes several times as much of the server's CPU.
-func init() {
-	if encoding.GetCompressor(zstdName) == nil {
-		encoding.RegisterCompressor(zstdCompressor{})
-	}
-}
 
 // All calls share one encoder and one decoder, which are created on first use.
 var (
@@ -28,16 +19,31 @@ var (
 	})
 )
 
-type zstdCompressor struct{}
+// gRPC comes only with gzip, which takes several times as much of the server's CPU. These types implement its interfaces
+// for one connection, which are deprecated but supported throughout 1.x. Their replacement, encoding.RegisterCompressor,
+// would change all gRPC clients and servers of the program.
+type (
+	zstdCompressor   struct{}
+	zstdDecompressor struct{}
+)
 
-func (zstdCompressor) Name() string { return zstdName }
+func (zstdCompressor) Type() string   { return zstdName }
+func (zstdDecompressor) Type() string { return zstdName }
 
-func (zstdCompressor) Compress(output io.Writer) (io.WriteCloser, error) {
+// Do writes a frame that states its size, which saves the server a pass.
+func (zstdCompressor) Do(output io.Writer, message []byte) error {
 	encoder, err := zstdEncoder()
-	return &zstdWriter{encoder, output, requestBuffers.Get(0)}, err
+	if err != nil {
+		return err
+	}
+	frame := requestBuffers.Get(0)
+	defer requestBuffers.Put(frame)
+	*frame = encoder.EncodeAll(message, *frame)
+	_, err = output.Write(*frame)
+	return err
 }
 
-func (zstdCompressor) Decompress(input io.Reader) (io.Reader, error) {
+func (zstdDecompressor) Do(input io.Reader) ([]byte, error) {
 	decoder, err := zstdDecoder()
 	if err != nil {
 		return nil, err
@@ -46,35 +52,13 @@ func (zstdCompressor) Decompress(input io.Reader) (io.Reader, error) {
 	if err != nil {
 		return nil, err
 	}
-	message, err := decoder.DecodeAll(compressed, nil)
-	return bytes.NewReader(message), err
-}
-
-// zstdWriter collects a message, so that its frame can state its size, which saves the server a pass.
-type zstdWriter struct {
-	encoder *zstd.Encoder
-	output  io.Writer
-	message *[]byte
-}
-
-func (w *zstdWriter) Write(piece []byte) (int, error) {
-	*w.message = append(*w.message, piece...)
-	return len(piece), nil
-}
-
-func (w *zstdWriter) Close() error {
-	frame := requestBuffers.Get(0)
-	*frame = w.encoder.EncodeAll(*w.message, *frame)
-	_, err := w.output.Write(*frame)
-	requestBuffers.Put(frame)
-	requestBuffers.Put(w.message)
-	return err
+	return decoder.DecodeAll(compressed, nil)
 }
 
 // responseCompression returns the metadata that asks for compressed responses.
 func responseCompression(wanted bool) []string {
 	if wanted {
-		return []string{"liftbridge-compression", zstdName}
+		return []string{"liftbridge-compression", zstdName, "grpc-accept-encoding", zstdName}
 	}
 	return nil
 }

@@ -353,6 +353,7 @@ type PublishRequest_Partitioning int32
 const (
 	PublishRequest_PARTITION_ZERO   PublishRequest_Partitioning = 0
 	PublishRequest_PARTITION_BY_KEY PublishRequest_Partitioning = -2 // the server chooses CRC-32(key) modulo the number of partitions
+	PublishRequest_PARTITION_SPREAD PublishRequest_Partitioning = -3 // the same, but messages without a key are spread over all partitions
 )
 
 // Enum value maps for PublishRequest_Partitioning.
@@ -360,10 +361,12 @@ var (
 	PublishRequest_Partitioning_name = map[int32]string{
 		0:  "PARTITION_ZERO",
 		-2: "PARTITION_BY_KEY",
+		-3: "PARTITION_SPREAD",
 	}
 	PublishRequest_Partitioning_value = map[string]int32{
 		"PARTITION_ZERO":   0,
 		"PARTITION_BY_KEY": -2,
+		"PARTITION_SPREAD": -3,
 	}
 )
 
@@ -524,25 +527,54 @@ const (
 	// The group starts at a TIMESTAMP, and the partition may lack messages between uncoveredSince and uncoveredUntil.
 	// The member that starts the group gets this for all partitions, before any records.
 	ConsumeResponse_UNCOVERED ConsumeResponse_Kind = 5
+	// These two answer a request. They have the id 0, and need no commit.
+	ConsumeResponse_PAUSED ConsumeResponse_Kind = 6 // one for each entry of `pause`
+	ConsumeResponse_STORED ConsumeResponse_Kind = 7 // one for each `confirm`, in order. If the positions cannot be stored, the call ends instead.
+	// Only in a session:
+	ConsumeResponse_MEMBERSHIP ConsumeResponse_Kind = 20 // follows the join, each assignment, and each request with a `clock`
+	ConsumeResponse_LOST       ConsumeResponse_Kind = 21 // another member may have the partition already
+	ConsumeResponse_SUBSCRIBED ConsumeResponse_Kind = 22 // the server has begun to read the partition
+	ConsumeResponse_SKIPPED    ConsumeResponse_Kind = 23 // filters have skipped the records up to `offset`
+	ConsumeResponse_FINISHED   ConsumeResponse_Kind = 24 // the partition has no more records up to its stop, which is `offset`
+	ConsumeResponse_FAILED     ConsumeResponse_Kind = 25 // no more records follow, because of the error in `code`, `cause` and `text`
+	ConsumeResponse_RETRYING   ConsumeResponse_Kind = 26 // `text` says why the partition cannot be read yet, or without one, why positions are not stored
 )
 
 // Enum value maps for ConsumeResponse_Kind.
 var (
 	ConsumeResponse_Kind_name = map[int32]string{
-		0: "RECORDS",
-		1: "ASSIGNED",
-		2: "REVOKED",
-		3: "GAP",
-		4: "HEARTBEAT",
-		5: "UNCOVERED",
+		0:  "RECORDS",
+		1:  "ASSIGNED",
+		2:  "REVOKED",
+		3:  "GAP",
+		4:  "HEARTBEAT",
+		5:  "UNCOVERED",
+		6:  "PAUSED",
+		7:  "STORED",
+		20: "MEMBERSHIP",
+		21: "LOST",
+		22: "SUBSCRIBED",
+		23: "SKIPPED",
+		24: "FINISHED",
+		25: "FAILED",
+		26: "RETRYING",
 	}
 	ConsumeResponse_Kind_value = map[string]int32{
-		"RECORDS":   0,
-		"ASSIGNED":  1,
-		"REVOKED":   2,
-		"GAP":       3,
-		"HEARTBEAT": 4,
-		"UNCOVERED": 5,
+		"RECORDS":    0,
+		"ASSIGNED":   1,
+		"REVOKED":    2,
+		"GAP":        3,
+		"HEARTBEAT":  4,
+		"UNCOVERED":  5,
+		"PAUSED":     6,
+		"STORED":     7,
+		"MEMBERSHIP": 20,
+		"LOST":       21,
+		"SUBSCRIBED": 22,
+		"SKIPPED":    23,
+		"FINISHED":   24,
+		"FAILED":     25,
+		"RETRYING":   26,
 	}
 )
 
@@ -570,7 +602,7 @@ func (x ConsumeResponse_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ConsumeResponse_Kind.Descriptor instead.
 func (ConsumeResponse_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{56, 0}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{59, 0}
 }
 
 // Present means set by the client, even when the value is 0.
@@ -4937,7 +4969,25 @@ type ConsumeRequest struct {
 	// releases their revoked partitions.
 	Commit uint64 `protobuf:"varint,2,opt,name=commit,proto3" json:"commit,omitempty"`
 	// For ASSIGNED responses that this request commits: where to start, instead of at the group's position.
-	Starts        []*PartitionStart `protobuf:"bytes,3,rep,name=starts,proto3" json:"starts,omitempty"`
+	Starts []*PartitionStart `protobuf:"bytes,3,rep,name=starts,proto3" json:"starts,omitempty"`
+	// The following fields need a server whose responses have the `version` 1; older ones ignore them. `commit` takes
+	// effect after `positions`, and the others then follow in this order.
+	// The partition's records before this offset are handled, whatever happens to earlier responses. A response whose
+	// records are all handled counts as committed.
+	Positions []*PartitionStart `protobuf:"bytes,4,rep,name=positions,proto3" json:"positions,omitempty"`
+	// Give back the partition's records that are not handled, and get no more. Drop those that arrive before the PAUSED
+	// response. The pause lasts for the call, even if the partition is assigned later, so `open` may come with it.
+	Pause   []*PartitionName `protobuf:"bytes,5,rep,name=pause,proto3" json:"pause,omitempty"`
+	Resume  []*PartitionName `protobuf:"bytes,6,rep,name=resume,proto3" json:"resume,omitempty"`    // continue at the first record that is not handled
+	Confirm bool             `protobuf:"varint,7,opt,name=confirm,proto3" json:"confirm,omitempty"` // store the positions now, and send a STORED response
+	// The ids of responses without records that are handled, although earlier ones may not be. They count with `commit`.
+	Notices []uint64 `protobuf:"varint,8,rep,packed,name=notices,proto3" json:"notices,omitempty"`
+	// Only in a session:
+	Clock         float64          `protobuf:"fixed64,20,opt,name=clock,proto3" json:"clock,omitempty"`     // the client's time in seconds, if it wants a MEMBERSHIP response
+	Credit        uint64           `protobuf:"varint,21,opt,name=credit,proto3" json:"credit,omitempty"`    // how many more bytes the server may send
+	Reads         []*PartitionRead `protobuf:"bytes,22,rep,name=reads,proto3" json:"reads,omitempty"`       // answers ASSIGNED, or says where a partition in `pause` continues
+	Released      []*PartitionName `protobuf:"bytes,23,rep,name=released,proto3" json:"released,omitempty"` // answers REVOKED
+	Cause         string           `protobuf:"bytes,24,opt,name=cause,proto3" json:"cause,omitempty"`       // why the client is about to close its side, for the server's log
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4993,28 +5043,156 @@ func (x *ConsumeRequest) GetStarts() []*PartitionStart {
 	return nil
 }
 
+func (x *ConsumeRequest) GetPositions() []*PartitionStart {
+	if x != nil {
+		return x.Positions
+	}
+	return nil
+}
+
+func (x *ConsumeRequest) GetPause() []*PartitionName {
+	if x != nil {
+		return x.Pause
+	}
+	return nil
+}
+
+func (x *ConsumeRequest) GetResume() []*PartitionName {
+	if x != nil {
+		return x.Resume
+	}
+	return nil
+}
+
+func (x *ConsumeRequest) GetConfirm() bool {
+	if x != nil {
+		return x.Confirm
+	}
+	return false
+}
+
+func (x *ConsumeRequest) GetNotices() []uint64 {
+	if x != nil {
+		return x.Notices
+	}
+	return nil
+}
+
+func (x *ConsumeRequest) GetClock() float64 {
+	if x != nil {
+		return x.Clock
+	}
+	return 0
+}
+
+func (x *ConsumeRequest) GetCredit() uint64 {
+	if x != nil {
+		return x.Credit
+	}
+	return 0
+}
+
+func (x *ConsumeRequest) GetReads() []*PartitionRead {
+	if x != nil {
+		return x.Reads
+	}
+	return nil
+}
+
+func (x *ConsumeRequest) GetReleased() []*PartitionName {
+	if x != nil {
+		return x.Released
+	}
+	return nil
+}
+
+func (x *ConsumeRequest) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+type PartitionName struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Stream        string                 `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	Partition     int32                  `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PartitionName) Reset() {
+	*x = PartitionName{}
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PartitionName) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PartitionName) ProtoMessage() {}
+
+func (x *PartitionName) ProtoReflect() protoreflect.Message {
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PartitionName.ProtoReflect.Descriptor instead.
+func (*PartitionName) Descriptor() ([]byte, []int) {
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *PartitionName) GetStream() string {
+	if x != nil {
+		return x.Stream
+	}
+	return ""
+}
+
+func (x *PartitionName) GetPartition() int32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
 type ConsumeOpen struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	GroupId    string                 `protobuf:"bytes,1,opt,name=groupId,proto3" json:"groupId,omitempty"`
 	ConsumerId string                 `protobuf:"bytes,2,opt,name=consumerId,proto3" json:"consumerId,omitempty"` // replaces a member with this id, so keep it when you reconnect; empty = a random one
-	Streams    []string               `protobuf:"bytes,3,rep,name=streams,proto3" json:"streams,omitempty"`
-	Start      *GroupStart            `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"` // for streams that the group has not read; absent = EARLIEST
+	// Names, or patterns such as "orders.*", whose final * stands for any text. A pattern matches the streams that the
+	// client may read, including later ones, which are read from their first message whatever `start` says.
+	Streams []string    `protobuf:"bytes,3,rep,name=streams,proto3" json:"streams,omitempty"`
+	Start   *GroupStart `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"` // for streams that the group has not read; absent = EARLIEST
 	// The server sends no records while this many are uncommitted. A response has at most this many, or 1000.
 	// With 0, the limit starts at 2 and follows the commits, up to 5000, or 50000 for a distant client.
 	MaxUncommitted uint32 `protobuf:"varint,5,opt,name=maxUncommitted,proto3" json:"maxUncommitted,omitempty"`
 	TimeoutMs      uint32 `protobuf:"varint,6,opt,name=timeoutMs,proto3" json:"timeoutMs,omitempty"` // the call ends if the client has responses and commits none for this long; 0 = 60000
 	// Filters, as in SubscribeRequest. What they skip counts as handled.
-	Subjects      []string          `protobuf:"bytes,7,rep,name=subjects,proto3" json:"subjects,omitempty"`
-	Keys          [][]byte          `protobuf:"bytes,8,rep,name=keys,proto3" json:"keys,omitempty"`
-	Headers       map[string][]byte `protobuf:"bytes,9,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	HeaderNames   []string          `protobuf:"bytes,10,rep,name=headerNames,proto3" json:"headerNames,omitempty"`
+	Subjects    []string          `protobuf:"bytes,7,rep,name=subjects,proto3" json:"subjects,omitempty"`
+	Keys        [][]byte          `protobuf:"bytes,8,rep,name=keys,proto3" json:"keys,omitempty"`
+	Headers     map[string][]byte `protobuf:"bytes,9,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	HeaderNames []string          `protobuf:"bytes,10,rep,name=headerNames,proto3" json:"headerNames,omitempty"`
+	// How many partitions the client handles at the same time. Above 1, the window has two responses for each handler,
+	// and at most two of one partition. Send `positions` or `notices` for a response that is done before earlier ones.
+	Concurrency   uint32          `protobuf:"varint,11,opt,name=concurrency,proto3" json:"concurrency,omitempty"`
+	Session       *ConsumeSession `protobuf:"bytes,20,opt,name=session,proto3" json:"session,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ConsumeOpen) Reset() {
 	*x = ConsumeOpen{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[54]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5026,7 +5204,7 @@ func (x *ConsumeOpen) String() string {
 func (*ConsumeOpen) ProtoMessage() {}
 
 func (x *ConsumeOpen) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[54]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5039,7 +5217,7 @@ func (x *ConsumeOpen) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeOpen.ProtoReflect.Descriptor instead.
 func (*ConsumeOpen) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{54}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ConsumeOpen) GetGroupId() string {
@@ -5112,6 +5290,233 @@ func (x *ConsumeOpen) GetHeaderNames() []string {
 	return nil
 }
 
+func (x *ConsumeOpen) GetConcurrency() uint32 {
+	if x != nil {
+		return x.Concurrency
+	}
+	return 0
+}
+
+func (x *ConsumeOpen) GetSession() *ConsumeSession {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+// A member that outlasts its calls, for clients that buffer records and decide when positions are stored. It uses no
+// `commit`, and `timeoutMs` limits its handovers. See docs/reference/group-protocol.md.
+type ConsumeSession struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Instance string                 `protobuf:"bytes,1,opt,name=instance,proto3" json:"instance,omitempty"` // as in JoinConsumerGroupRequest, and the same in all calls
+	Replace  bool                   `protobuf:"varint,2,opt,name=replace,proto3" json:"replace,omitempty"`  // likewise
+	Resume   bool                   `protobuf:"varint,3,opt,name=resume,proto3" json:"resume,omitempty"`    // continue as a member instead of joining; fails with NOT_A_MEMBER if it was removed
+	// With `resume`:
+	Held          []*PartitionRead `protobuf:"bytes,4,rep,name=held,proto3" json:"held,omitempty"`           // the partitions that the client has not released
+	Epoch         uint64           `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`        // of its last assignment
+	LeaseEnd      float64          `protobuf:"fixed64,6,opt,name=leaseEnd,proto3" json:"leaseEnd,omitempty"` // of its last MEMBERSHIP response that had one
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConsumeSession) Reset() {
+	*x = ConsumeSession{}
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConsumeSession) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConsumeSession) ProtoMessage() {}
+
+func (x *ConsumeSession) ProtoReflect() protoreflect.Message {
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConsumeSession.ProtoReflect.Descriptor instead.
+func (*ConsumeSession) Descriptor() ([]byte, []int) {
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *ConsumeSession) GetInstance() string {
+	if x != nil {
+		return x.Instance
+	}
+	return ""
+}
+
+func (x *ConsumeSession) GetReplace() bool {
+	if x != nil {
+		return x.Replace
+	}
+	return false
+}
+
+func (x *ConsumeSession) GetResume() bool {
+	if x != nil {
+		return x.Resume
+	}
+	return false
+}
+
+func (x *ConsumeSession) GetHeld() []*PartitionRead {
+	if x != nil {
+		return x.Held
+	}
+	return nil
+}
+
+func (x *ConsumeSession) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *ConsumeSession) GetLeaseEnd() float64 {
+	if x != nil {
+		return x.LeaseEnd
+	}
+	return 0
+}
+
+// Where and how a session reads a partition.
+type PartitionRead struct {
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Stream       string                 `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	Partition    int32                  `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
+	Id           uint64                 `protobuf:"varint,3,opt,name=id,proto3" json:"id,omitempty"`                                                      // of the ASSIGNED response that this answers
+	After        int64                  `protobuf:"varint,4,opt,name=after,proto3" json:"after,omitempty"`                                                // the offset before the first record to deliver, or -2 for the oldest
+	OwnStart     bool                   `protobuf:"varint,5,opt,name=ownStart,proto3" json:"ownStart,omitempty"`                                          // the program keeps its own position, as with `starts`
+	StopPosition StopPosition           `protobuf:"varint,6,opt,name=stopPosition,proto3,enum=liftbridge.sdk.StopPosition" json:"stopPosition,omitempty"` // STOP_OFFSET and STOP_LATEST lead to a FINISHED response
+	StopOffset   int64                  `protobuf:"varint,7,opt,name=stopOffset,proto3" json:"stopOffset,omitempty"`
+	// Only in `held`:
+	Created       int64  `protobuf:"varint,8,opt,name=created,proto3" json:"created,omitempty"`         // from ASSIGNED
+	Stored        int64  `protobuf:"varint,9,opt,name=stored,proto3" json:"stored,omitempty"`           // the group's position, as far as the client knows
+	ReaderState   string `protobuf:"bytes,10,opt,name=readerState,proto3" json:"readerState,omitempty"` // from SUBSCRIBED
+	Revoked       bool   `protobuf:"varint,11,opt,name=revoked,proto3" json:"revoked,omitempty"`        // the client has got REVOKED
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PartitionRead) Reset() {
+	*x = PartitionRead{}
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PartitionRead) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PartitionRead) ProtoMessage() {}
+
+func (x *PartitionRead) ProtoReflect() protoreflect.Message {
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PartitionRead.ProtoReflect.Descriptor instead.
+func (*PartitionRead) Descriptor() ([]byte, []int) {
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *PartitionRead) GetStream() string {
+	if x != nil {
+		return x.Stream
+	}
+	return ""
+}
+
+func (x *PartitionRead) GetPartition() int32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *PartitionRead) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *PartitionRead) GetAfter() int64 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+func (x *PartitionRead) GetOwnStart() bool {
+	if x != nil {
+		return x.OwnStart
+	}
+	return false
+}
+
+func (x *PartitionRead) GetStopPosition() StopPosition {
+	if x != nil {
+		return x.StopPosition
+	}
+	return StopPosition_STOP_ON_CANCEL
+}
+
+func (x *PartitionRead) GetStopOffset() int64 {
+	if x != nil {
+		return x.StopOffset
+	}
+	return 0
+}
+
+func (x *PartitionRead) GetCreated() int64 {
+	if x != nil {
+		return x.Created
+	}
+	return 0
+}
+
+func (x *PartitionRead) GetStored() int64 {
+	if x != nil {
+		return x.Stored
+	}
+	return 0
+}
+
+func (x *PartitionRead) GetReaderState() string {
+	if x != nil {
+		return x.ReaderState
+	}
+	return ""
+}
+
+func (x *PartitionRead) GetRevoked() bool {
+	if x != nil {
+		return x.Revoked
+	}
+	return false
+}
+
 type PartitionStart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Stream        string                 `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
@@ -5123,7 +5528,7 @@ type PartitionStart struct {
 
 func (x *PartitionStart) Reset() {
 	*x = PartitionStart{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[55]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5135,7 +5540,7 @@ func (x *PartitionStart) String() string {
 func (*PartitionStart) ProtoMessage() {}
 
 func (x *PartitionStart) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[55]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5148,7 +5553,7 @@ func (x *PartitionStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionStart.ProtoReflect.Descriptor instead.
 func (*PartitionStart) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{55}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PartitionStart) GetStream() string {
@@ -5183,14 +5588,28 @@ type ConsumeResponse struct {
 	UncoveredSince int64                  `protobuf:"varint,7,opt,name=uncoveredSince,proto3" json:"uncoveredSince,omitempty"` // ns since the epoch
 	UncoveredUntil int64                  `protobuf:"varint,8,opt,name=uncoveredUntil,proto3" json:"uncoveredUntil,omitempty"`
 	Cause          string                 `protobuf:"bytes,9,opt,name=cause,proto3" json:"cause,omitempty"` // of UNCOVERED, such as "removed" or "lost"
-	Records        []*Record              `protobuf:"bytes,13,rep,name=records,proto3" json:"records,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// In STORED: the partitions that the member lost before their positions were stored.
+	Lost    []*PartitionName `protobuf:"bytes,10,rep,name=lost,proto3" json:"lost,omitempty"`
+	Version uint32           `protobuf:"varint,11,opt,name=version,proto3" json:"version,omitempty"` // in all responses without records: which fields of the requests the server knows
+	Records []*Record        `protobuf:"bytes,13,rep,name=records,proto3" json:"records,omitempty"`
+	// Only in a session:
+	Offset           int64  `protobuf:"varint,20,opt,name=offset,proto3" json:"offset,omitempty"`          // the group's position in ASSIGNED; its upper limit in REVOKED with `text`
+	Created          int64  `protobuf:"varint,21,opt,name=created,proto3" json:"created,omitempty"`        // in ASSIGNED: when the stream was created
+	ReaderState      string `protobuf:"bytes,22,opt,name=readerState,proto3" json:"readerState,omitempty"` // in SUBSCRIBED, like the headers of Subscribe
+	DeletionsRemoved bool   `protobuf:"varint,23,opt,name=deletionsRemoved,proto3" json:"deletionsRemoved,omitempty"`
+	// In MEMBERSHIP:
+	LeaseEnd        float64                                `protobuf:"fixed64,24,opt,name=leaseEnd,proto3" json:"leaseEnd,omitempty"`               // until when the partitions are the member's, by its `clock`; absent = unknown
+	ConsumerTimeout float64                                `protobuf:"fixed64,25,opt,name=consumerTimeout,proto3" json:"consumerTimeout,omitempty"` // seconds after which the group removes a silent member
+	Assignment      *FetchConsumerGroupAssignmentsResponse `protobuf:"bytes,26,opt,name=assignment,proto3" json:"assignment,omitempty"`             // if it has changed
+	Code            uint32                                 `protobuf:"varint,27,opt,name=code,proto3" json:"code,omitempty"`                        // in FAILED: a status code of gRPC; `cause` is the reason
+	Text            string                                 `protobuf:"bytes,28,opt,name=text,proto3" json:"text,omitempty"`                         // for people: in FAILED and RETRYING, and in REVOKED if the partition has lost messages
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ConsumeResponse) Reset() {
 	*x = ConsumeResponse{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[56]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5202,7 +5621,7 @@ func (x *ConsumeResponse) String() string {
 func (*ConsumeResponse) ProtoMessage() {}
 
 func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[56]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5215,7 +5634,7 @@ func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
 func (*ConsumeResponse) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{56}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ConsumeResponse) GetId() uint64 {
@@ -5281,11 +5700,88 @@ func (x *ConsumeResponse) GetCause() string {
 	return ""
 }
 
+func (x *ConsumeResponse) GetLost() []*PartitionName {
+	if x != nil {
+		return x.Lost
+	}
+	return nil
+}
+
+func (x *ConsumeResponse) GetVersion() uint32 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
 func (x *ConsumeResponse) GetRecords() []*Record {
 	if x != nil {
 		return x.Records
 	}
 	return nil
+}
+
+func (x *ConsumeResponse) GetOffset() int64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *ConsumeResponse) GetCreated() int64 {
+	if x != nil {
+		return x.Created
+	}
+	return 0
+}
+
+func (x *ConsumeResponse) GetReaderState() string {
+	if x != nil {
+		return x.ReaderState
+	}
+	return ""
+}
+
+func (x *ConsumeResponse) GetDeletionsRemoved() bool {
+	if x != nil {
+		return x.DeletionsRemoved
+	}
+	return false
+}
+
+func (x *ConsumeResponse) GetLeaseEnd() float64 {
+	if x != nil {
+		return x.LeaseEnd
+	}
+	return 0
+}
+
+func (x *ConsumeResponse) GetConsumerTimeout() float64 {
+	if x != nil {
+		return x.ConsumerTimeout
+	}
+	return 0
+}
+
+func (x *ConsumeResponse) GetAssignment() *FetchConsumerGroupAssignmentsResponse {
+	if x != nil {
+		return x.Assignment
+	}
+	return nil
+}
+
+func (x *ConsumeResponse) GetCode() uint32 {
+	if x != nil {
+		return x.Code
+	}
+	return 0
+}
+
+func (x *ConsumeResponse) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
 }
 
 type ReportConsumerGroupCoordinatorRequest struct {
@@ -5301,7 +5797,7 @@ type ReportConsumerGroupCoordinatorRequest struct {
 
 func (x *ReportConsumerGroupCoordinatorRequest) Reset() {
 	*x = ReportConsumerGroupCoordinatorRequest{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[57]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5313,7 +5809,7 @@ func (x *ReportConsumerGroupCoordinatorRequest) String() string {
 func (*ReportConsumerGroupCoordinatorRequest) ProtoMessage() {}
 
 func (x *ReportConsumerGroupCoordinatorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[57]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5326,7 +5822,7 @@ func (x *ReportConsumerGroupCoordinatorRequest) ProtoReflect() protoreflect.Mess
 
 // Deprecated: Use ReportConsumerGroupCoordinatorRequest.ProtoReflect.Descriptor instead.
 func (*ReportConsumerGroupCoordinatorRequest) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{57}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ReportConsumerGroupCoordinatorRequest) GetGroupId() string {
@@ -5372,7 +5868,7 @@ type ReportConsumerGroupCoordinatorResponse struct {
 
 func (x *ReportConsumerGroupCoordinatorResponse) Reset() {
 	*x = ReportConsumerGroupCoordinatorResponse{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[58]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5384,7 +5880,7 @@ func (x *ReportConsumerGroupCoordinatorResponse) String() string {
 func (*ReportConsumerGroupCoordinatorResponse) ProtoMessage() {}
 
 func (x *ReportConsumerGroupCoordinatorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[58]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5397,7 +5893,7 @@ func (x *ReportConsumerGroupCoordinatorResponse) ProtoReflect() protoreflect.Mes
 
 // Deprecated: Use ReportConsumerGroupCoordinatorResponse.ProtoReflect.Descriptor instead.
 func (*ReportConsumerGroupCoordinatorResponse) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{58}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{61}
 }
 
 // The value of a message in the stream __activity. Exactly the detail that op names is set.
@@ -5418,7 +5914,7 @@ type ActivityStreamEvent struct {
 
 func (x *ActivityStreamEvent) Reset() {
 	*x = ActivityStreamEvent{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[59]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5430,7 +5926,7 @@ func (x *ActivityStreamEvent) String() string {
 func (*ActivityStreamEvent) ProtoMessage() {}
 
 func (x *ActivityStreamEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[59]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5443,7 +5939,7 @@ func (x *ActivityStreamEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityStreamEvent.ProtoReflect.Descriptor instead.
 func (*ActivityStreamEvent) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{59}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ActivityStreamEvent) GetId() uint64 {
@@ -5519,7 +6015,7 @@ type CreateStreamOp struct {
 
 func (x *CreateStreamOp) Reset() {
 	*x = CreateStreamOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[60]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5531,7 +6027,7 @@ func (x *CreateStreamOp) String() string {
 func (*CreateStreamOp) ProtoMessage() {}
 
 func (x *CreateStreamOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[60]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5544,7 +6040,7 @@ func (x *CreateStreamOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamOp.ProtoReflect.Descriptor instead.
 func (*CreateStreamOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{60}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *CreateStreamOp) GetStream() string {
@@ -5570,7 +6066,7 @@ type DeleteStreamOp struct {
 
 func (x *DeleteStreamOp) Reset() {
 	*x = DeleteStreamOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[61]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5582,7 +6078,7 @@ func (x *DeleteStreamOp) String() string {
 func (*DeleteStreamOp) ProtoMessage() {}
 
 func (x *DeleteStreamOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[61]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5595,7 +6091,7 @@ func (x *DeleteStreamOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamOp.ProtoReflect.Descriptor instead.
 func (*DeleteStreamOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{61}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *DeleteStreamOp) GetStream() string {
@@ -5616,7 +6112,7 @@ type PauseStreamOp struct {
 
 func (x *PauseStreamOp) Reset() {
 	*x = PauseStreamOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[62]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5628,7 +6124,7 @@ func (x *PauseStreamOp) String() string {
 func (*PauseStreamOp) ProtoMessage() {}
 
 func (x *PauseStreamOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[62]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5641,7 +6137,7 @@ func (x *PauseStreamOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseStreamOp.ProtoReflect.Descriptor instead.
 func (*PauseStreamOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{62}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *PauseStreamOp) GetStream() string {
@@ -5675,7 +6171,7 @@ type ResumeStreamOp struct {
 
 func (x *ResumeStreamOp) Reset() {
 	*x = ResumeStreamOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[63]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5687,7 +6183,7 @@ func (x *ResumeStreamOp) String() string {
 func (*ResumeStreamOp) ProtoMessage() {}
 
 func (x *ResumeStreamOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[63]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5700,7 +6196,7 @@ func (x *ResumeStreamOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeStreamOp.ProtoReflect.Descriptor instead.
 func (*ResumeStreamOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{63}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ResumeStreamOp) GetStream() string {
@@ -5728,7 +6224,7 @@ type SetStreamReadonlyOp struct {
 
 func (x *SetStreamReadonlyOp) Reset() {
 	*x = SetStreamReadonlyOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[64]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5740,7 +6236,7 @@ func (x *SetStreamReadonlyOp) String() string {
 func (*SetStreamReadonlyOp) ProtoMessage() {}
 
 func (x *SetStreamReadonlyOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[64]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5753,7 +6249,7 @@ func (x *SetStreamReadonlyOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStreamReadonlyOp.ProtoReflect.Descriptor instead.
 func (*SetStreamReadonlyOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{64}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *SetStreamReadonlyOp) GetStream() string {
@@ -5788,7 +6284,7 @@ type JoinConsumerGroupOp struct {
 
 func (x *JoinConsumerGroupOp) Reset() {
 	*x = JoinConsumerGroupOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[65]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5800,7 +6296,7 @@ func (x *JoinConsumerGroupOp) String() string {
 func (*JoinConsumerGroupOp) ProtoMessage() {}
 
 func (x *JoinConsumerGroupOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[65]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5813,7 +6309,7 @@ func (x *JoinConsumerGroupOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinConsumerGroupOp.ProtoReflect.Descriptor instead.
 func (*JoinConsumerGroupOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{65}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *JoinConsumerGroupOp) GetGroupId() string {
@@ -5848,7 +6344,7 @@ type LeaveConsumerGroupOp struct {
 
 func (x *LeaveConsumerGroupOp) Reset() {
 	*x = LeaveConsumerGroupOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[66]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5860,7 +6356,7 @@ func (x *LeaveConsumerGroupOp) String() string {
 func (*LeaveConsumerGroupOp) ProtoMessage() {}
 
 func (x *LeaveConsumerGroupOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[66]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5873,7 +6369,7 @@ func (x *LeaveConsumerGroupOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveConsumerGroupOp.ProtoReflect.Descriptor instead.
 func (*LeaveConsumerGroupOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{66}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *LeaveConsumerGroupOp) GetGroupId() string {
@@ -6079,7 +6575,7 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\x0fpauseTimestamps\x18\n" +
 	" \x01(\v2(.liftbridge.sdk.PartitionEventTimestampsR\x0fpauseTimestamps\x12X\n" +
 	"\x12readonlyTimestamps\x18\v \x01(\v2(.liftbridge.sdk.PartitionEventTimestampsR\x12readonlyTimestamps\x12#\n" +
-	"\funcleanEpoch\x18\xa4\b \x01(\x04R\funcleanEpoch\"\xbf\x04\n" +
+	"\funcleanEpoch\x18\xa4\b \x01(\x04R\funcleanEpoch\"\xde\x04\n" +
 	"\x0ePublishRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x16\n" +
@@ -6096,10 +6592,11 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\x03age\x18\xec\a \x01(\aR\x03age\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"A\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"`\n" +
 	"\fPartitioning\x12\x12\n" +
 	"\x0ePARTITION_ZERO\x10\x00\x12\x1d\n" +
-	"\x10PARTITION_BY_KEY\x10\xfe\xff\xff\xff\xff\xff\xff\xff\xff\x01\"\xc9\x02\n" +
+	"\x10PARTITION_BY_KEY\x10\xfe\xff\xff\xff\xff\xff\xff\xff\xff\x01\x12\x1d\n" +
+	"\x10PARTITION_SPREAD\x10\xfd\xff\xff\xff\xff\xff\xff\xff\xff\x01\"\xc9\x02\n" +
 	"\x11PublishAsyncError\x12:\n" +
 	"\x04code\x18\x01 \x01(\x0e2&.liftbridge.sdk.PublishAsyncError.CodeR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1f\n" +
@@ -6352,11 +6849,24 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"incomplete\x18\xeb\a \x01(\bR\n" +
 	"incomplete\x12#\n" +
 	"\fstartsStored\x18\xec\a \x01(\bR\fstartsStored\x12#\n" +
-	"\fstartPending\x18\xed\a \x01(\bR\fstartPending\"\x95\x01\n" +
+	"\fstartPending\x18\xed\a \x01(\bR\fstartPending\"\xab\x04\n" +
 	"\x0eConsumeRequest\x12/\n" +
 	"\x04open\x18\x01 \x01(\v2\x1b.liftbridge.sdk.ConsumeOpenR\x04open\x12\x1a\n" +
 	"\x06commit\x18\x02 \x01(\x04B\x020\x01R\x06commit\x126\n" +
-	"\x06starts\x18\x03 \x03(\v2\x1e.liftbridge.sdk.PartitionStartR\x06starts\"\xab\x03\n" +
+	"\x06starts\x18\x03 \x03(\v2\x1e.liftbridge.sdk.PartitionStartR\x06starts\x12<\n" +
+	"\tpositions\x18\x04 \x03(\v2\x1e.liftbridge.sdk.PartitionStartR\tpositions\x123\n" +
+	"\x05pause\x18\x05 \x03(\v2\x1d.liftbridge.sdk.PartitionNameR\x05pause\x125\n" +
+	"\x06resume\x18\x06 \x03(\v2\x1d.liftbridge.sdk.PartitionNameR\x06resume\x12\x18\n" +
+	"\aconfirm\x18\a \x01(\bR\aconfirm\x12\x1c\n" +
+	"\anotices\x18\b \x03(\x04B\x020\x01R\anotices\x12\x14\n" +
+	"\x05clock\x18\x14 \x01(\x01R\x05clock\x12\x16\n" +
+	"\x06credit\x18\x15 \x01(\x04R\x06credit\x123\n" +
+	"\x05reads\x18\x16 \x03(\v2\x1d.liftbridge.sdk.PartitionReadR\x05reads\x129\n" +
+	"\breleased\x18\x17 \x03(\v2\x1d.liftbridge.sdk.PartitionNameR\breleased\x12\x14\n" +
+	"\x05cause\x18\x18 \x01(\tR\x05cause\"E\n" +
+	"\rPartitionName\x12\x16\n" +
+	"\x06stream\x18\x01 \x01(\tR\x06stream\x12\x1c\n" +
+	"\tpartition\x18\x02 \x01(\x05R\tpartition\"\x87\x04\n" +
 	"\vConsumeOpen\x12\x18\n" +
 	"\agroupId\x18\x01 \x01(\tR\agroupId\x12\x1e\n" +
 	"\n" +
@@ -6370,14 +6880,38 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\x04keys\x18\b \x03(\fR\x04keys\x12B\n" +
 	"\aheaders\x18\t \x03(\v2(.liftbridge.sdk.ConsumeOpen.HeadersEntryR\aheaders\x12 \n" +
 	"\vheaderNames\x18\n" +
-	" \x03(\tR\vheaderNames\x1a:\n" +
+	" \x03(\tR\vheaderNames\x12 \n" +
+	"\vconcurrency\x18\v \x01(\rR\vconcurrency\x128\n" +
+	"\asession\x18\x14 \x01(\v2\x1e.liftbridge.sdk.ConsumeSessionR\asession\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"b\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value:\x028\x01\"\xc3\x01\n" +
+	"\x0eConsumeSession\x12\x1a\n" +
+	"\binstance\x18\x01 \x01(\tR\binstance\x12\x18\n" +
+	"\areplace\x18\x02 \x01(\bR\areplace\x12\x16\n" +
+	"\x06resume\x18\x03 \x01(\bR\x06resume\x121\n" +
+	"\x04held\x18\x04 \x03(\v2\x1d.liftbridge.sdk.PartitionReadR\x04held\x12\x14\n" +
+	"\x05epoch\x18\x05 \x01(\x04R\x05epoch\x12\x1a\n" +
+	"\bleaseEnd\x18\x06 \x01(\x01R\bleaseEnd\"\xeb\x02\n" +
+	"\rPartitionRead\x12\x16\n" +
+	"\x06stream\x18\x01 \x01(\tR\x06stream\x12\x1c\n" +
+	"\tpartition\x18\x02 \x01(\x05R\tpartition\x12\x12\n" +
+	"\x02id\x18\x03 \x01(\x04B\x020\x01R\x02id\x12\x18\n" +
+	"\x05after\x18\x04 \x01(\x03B\x020\x01R\x05after\x12\x1a\n" +
+	"\bownStart\x18\x05 \x01(\bR\bownStart\x12@\n" +
+	"\fstopPosition\x18\x06 \x01(\x0e2\x1c.liftbridge.sdk.StopPositionR\fstopPosition\x12\"\n" +
+	"\n" +
+	"stopOffset\x18\a \x01(\x03B\x020\x01R\n" +
+	"stopOffset\x12\x1c\n" +
+	"\acreated\x18\b \x01(\x03B\x020\x01R\acreated\x12\x1a\n" +
+	"\x06stored\x18\t \x01(\x03B\x020\x01R\x06stored\x12 \n" +
+	"\vreaderState\x18\n" +
+	" \x01(\tR\vreaderState\x12\x18\n" +
+	"\arevoked\x18\v \x01(\bR\arevoked\"b\n" +
 	"\x0ePartitionStart\x12\x16\n" +
 	"\x06stream\x18\x01 \x01(\tR\x06stream\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\x05R\tpartition\x12\x1a\n" +
-	"\x06offset\x18\x03 \x01(\x03B\x020\x01R\x06offset\"\xca\x03\n" +
+	"\x06offset\x18\x03 \x01(\x03B\x020\x01R\x06offset\"\xdc\a\n" +
 	"\x0fConsumeResponse\x12\x12\n" +
 	"\x02id\x18\x01 \x01(\x04B\x020\x01R\x02id\x128\n" +
 	"\x04kind\x18\x02 \x01(\x0e2$.liftbridge.sdk.ConsumeResponse.KindR\x04kind\x12\x16\n" +
@@ -6387,15 +6921,43 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\agapNext\x18\x06 \x01(\x03B\x020\x01R\agapNext\x12*\n" +
 	"\x0euncoveredSince\x18\a \x01(\x03B\x020\x01R\x0euncoveredSince\x12*\n" +
 	"\x0euncoveredUntil\x18\b \x01(\x03B\x020\x01R\x0euncoveredUntil\x12\x14\n" +
-	"\x05cause\x18\t \x01(\tR\x05cause\x120\n" +
-	"\arecords\x18\r \x03(\v2\x16.liftbridge.sdk.RecordR\arecords\"U\n" +
+	"\x05cause\x18\t \x01(\tR\x05cause\x121\n" +
+	"\x04lost\x18\n" +
+	" \x03(\v2\x1d.liftbridge.sdk.PartitionNameR\x04lost\x12\x18\n" +
+	"\aversion\x18\v \x01(\rR\aversion\x120\n" +
+	"\arecords\x18\r \x03(\v2\x16.liftbridge.sdk.RecordR\arecords\x12\x1a\n" +
+	"\x06offset\x18\x14 \x01(\x03B\x020\x01R\x06offset\x12\x1c\n" +
+	"\acreated\x18\x15 \x01(\x03B\x020\x01R\acreated\x12 \n" +
+	"\vreaderState\x18\x16 \x01(\tR\vreaderState\x12*\n" +
+	"\x10deletionsRemoved\x18\x17 \x01(\bR\x10deletionsRemoved\x12\x1a\n" +
+	"\bleaseEnd\x18\x18 \x01(\x01R\bleaseEnd\x12(\n" +
+	"\x0fconsumerTimeout\x18\x19 \x01(\x01R\x0fconsumerTimeout\x12U\n" +
+	"\n" +
+	"assignment\x18\x1a \x01(\v25.liftbridge.sdk.FetchConsumerGroupAssignmentsResponseR\n" +
+	"assignment\x12\x12\n" +
+	"\x04code\x18\x1b \x01(\rR\x04code\x12\x12\n" +
+	"\x04text\x18\x1c \x01(\tR\x04text\"\xcc\x01\n" +
 	"\x04Kind\x12\v\n" +
 	"\aRECORDS\x10\x00\x12\f\n" +
 	"\bASSIGNED\x10\x01\x12\v\n" +
 	"\aREVOKED\x10\x02\x12\a\n" +
 	"\x03GAP\x10\x03\x12\r\n" +
 	"\tHEARTBEAT\x10\x04\x12\r\n" +
-	"\tUNCOVERED\x10\x05\"\xb6\x01\n" +
+	"\tUNCOVERED\x10\x05\x12\n" +
+	"\n" +
+	"\x06PAUSED\x10\x06\x12\n" +
+	"\n" +
+	"\x06STORED\x10\a\x12\x0e\n" +
+	"\n" +
+	"MEMBERSHIP\x10\x14\x12\b\n" +
+	"\x04LOST\x10\x15\x12\x0e\n" +
+	"\n" +
+	"SUBSCRIBED\x10\x16\x12\v\n" +
+	"\aSKIPPED\x10\x17\x12\f\n" +
+	"\bFINISHED\x10\x18\x12\n" +
+	"\n" +
+	"\x06FAILED\x10\x19\x12\f\n" +
+	"\bRETRYING\x10\x1a\"\xb6\x01\n" +
 	"%ReportConsumerGroupCoordinatorRequest\x12\x18\n" +
 	"\agroupId\x18\x01 \x01(\tR\agroupId\x12\x1e\n" +
 	"\n" +
@@ -6515,7 +7077,7 @@ func file_liftbridge_sdk_api_proto_rawDescGZIP() []byte {
 }
 
 var file_liftbridge_sdk_api_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_liftbridge_sdk_api_proto_msgTypes = make([]protoimpl.MessageInfo, 76)
+var file_liftbridge_sdk_api_proto_msgTypes = make([]protoimpl.MessageInfo, 79)
 var file_liftbridge_sdk_api_proto_goTypes = []any{
 	(StartPosition)(0),                             // 0: liftbridge.sdk.StartPosition
 	(StopPosition)(0),                              // 1: liftbridge.sdk.StopPosition
@@ -6581,28 +7143,31 @@ var file_liftbridge_sdk_api_proto_goTypes = []any{
 	(*PartitionAssignment)(nil),                    // 61: liftbridge.sdk.PartitionAssignment
 	(*FetchConsumerGroupAssignmentsResponse)(nil),  // 62: liftbridge.sdk.FetchConsumerGroupAssignmentsResponse
 	(*ConsumeRequest)(nil),                         // 63: liftbridge.sdk.ConsumeRequest
-	(*ConsumeOpen)(nil),                            // 64: liftbridge.sdk.ConsumeOpen
-	(*PartitionStart)(nil),                         // 65: liftbridge.sdk.PartitionStart
-	(*ConsumeResponse)(nil),                        // 66: liftbridge.sdk.ConsumeResponse
-	(*ReportConsumerGroupCoordinatorRequest)(nil),  // 67: liftbridge.sdk.ReportConsumerGroupCoordinatorRequest
-	(*ReportConsumerGroupCoordinatorResponse)(nil), // 68: liftbridge.sdk.ReportConsumerGroupCoordinatorResponse
-	(*ActivityStreamEvent)(nil),                    // 69: liftbridge.sdk.ActivityStreamEvent
-	(*CreateStreamOp)(nil),                         // 70: liftbridge.sdk.CreateStreamOp
-	(*DeleteStreamOp)(nil),                         // 71: liftbridge.sdk.DeleteStreamOp
-	(*PauseStreamOp)(nil),                          // 72: liftbridge.sdk.PauseStreamOp
-	(*ResumeStreamOp)(nil),                         // 73: liftbridge.sdk.ResumeStreamOp
-	(*SetStreamReadonlyOp)(nil),                    // 74: liftbridge.sdk.SetStreamReadonlyOp
-	(*JoinConsumerGroupOp)(nil),                    // 75: liftbridge.sdk.JoinConsumerGroupOp
-	(*LeaveConsumerGroupOp)(nil),                   // 76: liftbridge.sdk.LeaveConsumerGroupOp
-	nil,                                            // 77: liftbridge.sdk.SubscribeRequest.HeadersEntry
-	nil,                                            // 78: liftbridge.sdk.StreamMetadata.PartitionsEntry
-	nil,                                            // 79: liftbridge.sdk.PublishRequest.HeadersEntry
-	nil,                                            // 80: liftbridge.sdk.BatchMessage.HeadersEntry
-	nil,                                            // 81: liftbridge.sdk.Event.HeadersEntry
-	nil,                                            // 82: liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
-	nil,                                            // 83: liftbridge.sdk.Message.HeadersEntry
-	nil,                                            // 84: liftbridge.sdk.Record.HeadersEntry
-	nil,                                            // 85: liftbridge.sdk.ConsumeOpen.HeadersEntry
+	(*PartitionName)(nil),                          // 64: liftbridge.sdk.PartitionName
+	(*ConsumeOpen)(nil),                            // 65: liftbridge.sdk.ConsumeOpen
+	(*ConsumeSession)(nil),                         // 66: liftbridge.sdk.ConsumeSession
+	(*PartitionRead)(nil),                          // 67: liftbridge.sdk.PartitionRead
+	(*PartitionStart)(nil),                         // 68: liftbridge.sdk.PartitionStart
+	(*ConsumeResponse)(nil),                        // 69: liftbridge.sdk.ConsumeResponse
+	(*ReportConsumerGroupCoordinatorRequest)(nil),  // 70: liftbridge.sdk.ReportConsumerGroupCoordinatorRequest
+	(*ReportConsumerGroupCoordinatorResponse)(nil), // 71: liftbridge.sdk.ReportConsumerGroupCoordinatorResponse
+	(*ActivityStreamEvent)(nil),                    // 72: liftbridge.sdk.ActivityStreamEvent
+	(*CreateStreamOp)(nil),                         // 73: liftbridge.sdk.CreateStreamOp
+	(*DeleteStreamOp)(nil),                         // 74: liftbridge.sdk.DeleteStreamOp
+	(*PauseStreamOp)(nil),                          // 75: liftbridge.sdk.PauseStreamOp
+	(*ResumeStreamOp)(nil),                         // 76: liftbridge.sdk.ResumeStreamOp
+	(*SetStreamReadonlyOp)(nil),                    // 77: liftbridge.sdk.SetStreamReadonlyOp
+	(*JoinConsumerGroupOp)(nil),                    // 78: liftbridge.sdk.JoinConsumerGroupOp
+	(*LeaveConsumerGroupOp)(nil),                   // 79: liftbridge.sdk.LeaveConsumerGroupOp
+	nil,                                            // 80: liftbridge.sdk.SubscribeRequest.HeadersEntry
+	nil,                                            // 81: liftbridge.sdk.StreamMetadata.PartitionsEntry
+	nil,                                            // 82: liftbridge.sdk.PublishRequest.HeadersEntry
+	nil,                                            // 83: liftbridge.sdk.BatchMessage.HeadersEntry
+	nil,                                            // 84: liftbridge.sdk.Event.HeadersEntry
+	nil,                                            // 85: liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
+	nil,                                            // 86: liftbridge.sdk.Message.HeadersEntry
+	nil,                                            // 87: liftbridge.sdk.Record.HeadersEntry
+	nil,                                            // 88: liftbridge.sdk.ConsumeOpen.HeadersEntry
 }
 var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	10,  // 0: liftbridge.sdk.CreateStreamRequest.retentionMaxBytes:type_name -> liftbridge.sdk.NullableInt64
@@ -6629,18 +7194,18 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	0,   // 21: liftbridge.sdk.SubscribeRequest.startPosition:type_name -> liftbridge.sdk.StartPosition
 	1,   // 22: liftbridge.sdk.SubscribeRequest.stopPosition:type_name -> liftbridge.sdk.StopPosition
 	21,  // 23: liftbridge.sdk.SubscribeRequest.consumer:type_name -> liftbridge.sdk.Consumer
-	77,  // 24: liftbridge.sdk.SubscribeRequest.headers:type_name -> liftbridge.sdk.SubscribeRequest.HeadersEntry
+	80,  // 24: liftbridge.sdk.SubscribeRequest.headers:type_name -> liftbridge.sdk.SubscribeRequest.HeadersEntry
 	27,  // 25: liftbridge.sdk.FetchMetadataResponse.brokers:type_name -> liftbridge.sdk.Broker
 	28,  // 26: liftbridge.sdk.FetchMetadataResponse.streamMetadata:type_name -> liftbridge.sdk.StreamMetadata
 	29,  // 27: liftbridge.sdk.FetchMetadataResponse.groupMetadata:type_name -> liftbridge.sdk.ConsumerGroupMetadata
 	31,  // 28: liftbridge.sdk.FetchPartitionMetadataResponse.metadata:type_name -> liftbridge.sdk.PartitionMetadata
 	4,   // 29: liftbridge.sdk.StreamMetadata.error:type_name -> liftbridge.sdk.StreamMetadata.Error
-	78,  // 30: liftbridge.sdk.StreamMetadata.partitions:type_name -> liftbridge.sdk.StreamMetadata.PartitionsEntry
+	81,  // 30: liftbridge.sdk.StreamMetadata.partitions:type_name -> liftbridge.sdk.StreamMetadata.PartitionsEntry
 	5,   // 31: liftbridge.sdk.ConsumerGroupMetadata.error:type_name -> liftbridge.sdk.ConsumerGroupMetadata.Error
 	30,  // 32: liftbridge.sdk.PartitionMetadata.messagesReceivedTimestamps:type_name -> liftbridge.sdk.PartitionEventTimestamps
 	30,  // 33: liftbridge.sdk.PartitionMetadata.pauseTimestamps:type_name -> liftbridge.sdk.PartitionEventTimestamps
 	30,  // 34: liftbridge.sdk.PartitionMetadata.readonlyTimestamps:type_name -> liftbridge.sdk.PartitionEventTimestamps
-	79,  // 35: liftbridge.sdk.PublishRequest.headers:type_name -> liftbridge.sdk.PublishRequest.HeadersEntry
+	82,  // 35: liftbridge.sdk.PublishRequest.headers:type_name -> liftbridge.sdk.PublishRequest.HeadersEntry
 	2,   // 36: liftbridge.sdk.PublishRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	7,   // 37: liftbridge.sdk.PublishAsyncError.code:type_name -> liftbridge.sdk.PublishAsyncError.Code
 	50,  // 38: liftbridge.sdk.PublishResponse.ack:type_name -> liftbridge.sdk.Ack
@@ -6648,7 +7213,7 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	35,  // 40: liftbridge.sdk.PublishResponse.delay:type_name -> liftbridge.sdk.PublishDelay
 	2,   // 41: liftbridge.sdk.PublishBatchRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	38,  // 42: liftbridge.sdk.PublishBatchRequest.messages:type_name -> liftbridge.sdk.BatchMessage
-	80,  // 43: liftbridge.sdk.BatchMessage.headers:type_name -> liftbridge.sdk.BatchMessage.HeadersEntry
+	83,  // 43: liftbridge.sdk.BatchMessage.headers:type_name -> liftbridge.sdk.BatchMessage.HeadersEntry
 	50,  // 44: liftbridge.sdk.PublishBatchResponse.ack:type_name -> liftbridge.sdk.Ack
 	33,  // 45: liftbridge.sdk.PublishBatchResponse.error:type_name -> liftbridge.sdk.PublishAsyncError
 	40,  // 46: liftbridge.sdk.PublishBatchResponse.refusals:type_name -> liftbridge.sdk.BatchRefusal
@@ -6656,18 +7221,18 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	33,  // 48: liftbridge.sdk.BatchRefusal.error:type_name -> liftbridge.sdk.PublishAsyncError
 	2,   // 49: liftbridge.sdk.AppendRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	42,  // 50: liftbridge.sdk.AppendRequest.events:type_name -> liftbridge.sdk.Event
-	81,  // 51: liftbridge.sdk.Event.headers:type_name -> liftbridge.sdk.Event.HeadersEntry
+	84,  // 51: liftbridge.sdk.Event.headers:type_name -> liftbridge.sdk.Event.HeadersEntry
 	47,  // 52: liftbridge.sdk.FetchKeyResponse.messages:type_name -> liftbridge.sdk.Message
 	10,  // 53: liftbridge.sdk.FetchKeyResponse.next:type_name -> liftbridge.sdk.NullableInt64
 	12,  // 54: liftbridge.sdk.FetchKeyResponse.truncated:type_name -> liftbridge.sdk.NullableBool
-	82,  // 55: liftbridge.sdk.PublishToSubjectRequest.headers:type_name -> liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
+	85,  // 55: liftbridge.sdk.PublishToSubjectRequest.headers:type_name -> liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
 	2,   // 56: liftbridge.sdk.PublishToSubjectRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	50,  // 57: liftbridge.sdk.PublishToSubjectResponse.ack:type_name -> liftbridge.sdk.Ack
-	83,  // 58: liftbridge.sdk.Message.headers:type_name -> liftbridge.sdk.Message.HeadersEntry
+	86,  // 58: liftbridge.sdk.Message.headers:type_name -> liftbridge.sdk.Message.HeadersEntry
 	2,   // 59: liftbridge.sdk.Message.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	42,  // 60: liftbridge.sdk.Message.events:type_name -> liftbridge.sdk.Event
 	49,  // 61: liftbridge.sdk.RecordBatch.records:type_name -> liftbridge.sdk.Record
-	84,  // 62: liftbridge.sdk.Record.headers:type_name -> liftbridge.sdk.Record.HeadersEntry
+	87,  // 62: liftbridge.sdk.Record.headers:type_name -> liftbridge.sdk.Record.HeadersEntry
 	2,   // 63: liftbridge.sdk.Ack.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	8,   // 64: liftbridge.sdk.Ack.ackError:type_name -> liftbridge.sdk.Ack.Error
 	60,  // 65: liftbridge.sdk.FetchConsumerGroupAssignmentsRequest.start:type_name -> liftbridge.sdk.GroupStart
@@ -6675,68 +7240,78 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	0,   // 67: liftbridge.sdk.GroupStart.position:type_name -> liftbridge.sdk.StartPosition
 	61,  // 68: liftbridge.sdk.FetchConsumerGroupAssignmentsResponse.assignments:type_name -> liftbridge.sdk.PartitionAssignment
 	61,  // 69: liftbridge.sdk.FetchConsumerGroupAssignmentsResponse.revoked:type_name -> liftbridge.sdk.PartitionAssignment
-	64,  // 70: liftbridge.sdk.ConsumeRequest.open:type_name -> liftbridge.sdk.ConsumeOpen
-	65,  // 71: liftbridge.sdk.ConsumeRequest.starts:type_name -> liftbridge.sdk.PartitionStart
-	60,  // 72: liftbridge.sdk.ConsumeOpen.start:type_name -> liftbridge.sdk.GroupStart
-	85,  // 73: liftbridge.sdk.ConsumeOpen.headers:type_name -> liftbridge.sdk.ConsumeOpen.HeadersEntry
-	9,   // 74: liftbridge.sdk.ConsumeResponse.kind:type_name -> liftbridge.sdk.ConsumeResponse.Kind
-	49,  // 75: liftbridge.sdk.ConsumeResponse.records:type_name -> liftbridge.sdk.Record
-	3,   // 76: liftbridge.sdk.ActivityStreamEvent.op:type_name -> liftbridge.sdk.ActivityStreamOp
-	70,  // 77: liftbridge.sdk.ActivityStreamEvent.createStreamOp:type_name -> liftbridge.sdk.CreateStreamOp
-	71,  // 78: liftbridge.sdk.ActivityStreamEvent.deleteStreamOp:type_name -> liftbridge.sdk.DeleteStreamOp
-	72,  // 79: liftbridge.sdk.ActivityStreamEvent.pauseStreamOp:type_name -> liftbridge.sdk.PauseStreamOp
-	73,  // 80: liftbridge.sdk.ActivityStreamEvent.resumeStreamOp:type_name -> liftbridge.sdk.ResumeStreamOp
-	74,  // 81: liftbridge.sdk.ActivityStreamEvent.setStreamReadonlyOp:type_name -> liftbridge.sdk.SetStreamReadonlyOp
-	75,  // 82: liftbridge.sdk.ActivityStreamEvent.joinConsumerGroupOp:type_name -> liftbridge.sdk.JoinConsumerGroupOp
-	76,  // 83: liftbridge.sdk.ActivityStreamEvent.leaveConsumerGroupOp:type_name -> liftbridge.sdk.LeaveConsumerGroupOp
-	31,  // 84: liftbridge.sdk.StreamMetadata.PartitionsEntry.value:type_name -> liftbridge.sdk.PartitionMetadata
-	13,  // 85: liftbridge.sdk.API.CreateStream:input_type -> liftbridge.sdk.CreateStreamRequest
-	15,  // 86: liftbridge.sdk.API.DeleteStream:input_type -> liftbridge.sdk.DeleteStreamRequest
-	17,  // 87: liftbridge.sdk.API.PauseStream:input_type -> liftbridge.sdk.PauseStreamRequest
-	19,  // 88: liftbridge.sdk.API.SetStreamReadonly:input_type -> liftbridge.sdk.SetStreamReadonlyRequest
-	22,  // 89: liftbridge.sdk.API.Subscribe:input_type -> liftbridge.sdk.SubscribeRequest
-	23,  // 90: liftbridge.sdk.API.FetchMetadata:input_type -> liftbridge.sdk.FetchMetadataRequest
-	25,  // 91: liftbridge.sdk.API.FetchPartitionMetadata:input_type -> liftbridge.sdk.FetchPartitionMetadataRequest
-	32,  // 92: liftbridge.sdk.API.Publish:input_type -> liftbridge.sdk.PublishRequest
-	32,  // 93: liftbridge.sdk.API.PublishAsync:input_type -> liftbridge.sdk.PublishRequest
-	45,  // 94: liftbridge.sdk.API.PublishToSubject:input_type -> liftbridge.sdk.PublishToSubjectRequest
-	51,  // 95: liftbridge.sdk.API.SetCursor:input_type -> liftbridge.sdk.SetCursorRequest
-	53,  // 96: liftbridge.sdk.API.FetchCursor:input_type -> liftbridge.sdk.FetchCursorRequest
-	55,  // 97: liftbridge.sdk.API.JoinConsumerGroup:input_type -> liftbridge.sdk.JoinConsumerGroupRequest
-	57,  // 98: liftbridge.sdk.API.LeaveConsumerGroup:input_type -> liftbridge.sdk.LeaveConsumerGroupRequest
-	59,  // 99: liftbridge.sdk.API.FetchConsumerGroupAssignments:input_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsRequest
-	67,  // 100: liftbridge.sdk.API.ReportConsumerGroupCoordinator:input_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorRequest
-	41,  // 101: liftbridge.sdk.API.Append:input_type -> liftbridge.sdk.AppendRequest
-	43,  // 102: liftbridge.sdk.API.FetchKey:input_type -> liftbridge.sdk.FetchKeyRequest
-	36,  // 103: liftbridge.sdk.API.PublishBatches:input_type -> liftbridge.sdk.PublishBatchRequest
-	22,  // 104: liftbridge.sdk.API.SubscribeBatches:input_type -> liftbridge.sdk.SubscribeRequest
-	63,  // 105: liftbridge.sdk.API.Consume:input_type -> liftbridge.sdk.ConsumeRequest
-	14,  // 106: liftbridge.sdk.API.CreateStream:output_type -> liftbridge.sdk.CreateStreamResponse
-	16,  // 107: liftbridge.sdk.API.DeleteStream:output_type -> liftbridge.sdk.DeleteStreamResponse
-	18,  // 108: liftbridge.sdk.API.PauseStream:output_type -> liftbridge.sdk.PauseStreamResponse
-	20,  // 109: liftbridge.sdk.API.SetStreamReadonly:output_type -> liftbridge.sdk.SetStreamReadonlyResponse
-	47,  // 110: liftbridge.sdk.API.Subscribe:output_type -> liftbridge.sdk.Message
-	24,  // 111: liftbridge.sdk.API.FetchMetadata:output_type -> liftbridge.sdk.FetchMetadataResponse
-	26,  // 112: liftbridge.sdk.API.FetchPartitionMetadata:output_type -> liftbridge.sdk.FetchPartitionMetadataResponse
-	34,  // 113: liftbridge.sdk.API.Publish:output_type -> liftbridge.sdk.PublishResponse
-	34,  // 114: liftbridge.sdk.API.PublishAsync:output_type -> liftbridge.sdk.PublishResponse
-	46,  // 115: liftbridge.sdk.API.PublishToSubject:output_type -> liftbridge.sdk.PublishToSubjectResponse
-	52,  // 116: liftbridge.sdk.API.SetCursor:output_type -> liftbridge.sdk.SetCursorResponse
-	54,  // 117: liftbridge.sdk.API.FetchCursor:output_type -> liftbridge.sdk.FetchCursorResponse
-	56,  // 118: liftbridge.sdk.API.JoinConsumerGroup:output_type -> liftbridge.sdk.JoinConsumerGroupResponse
-	58,  // 119: liftbridge.sdk.API.LeaveConsumerGroup:output_type -> liftbridge.sdk.LeaveConsumerGroupResponse
-	62,  // 120: liftbridge.sdk.API.FetchConsumerGroupAssignments:output_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsResponse
-	68,  // 121: liftbridge.sdk.API.ReportConsumerGroupCoordinator:output_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorResponse
-	34,  // 122: liftbridge.sdk.API.Append:output_type -> liftbridge.sdk.PublishResponse
-	44,  // 123: liftbridge.sdk.API.FetchKey:output_type -> liftbridge.sdk.FetchKeyResponse
-	39,  // 124: liftbridge.sdk.API.PublishBatches:output_type -> liftbridge.sdk.PublishBatchResponse
-	48,  // 125: liftbridge.sdk.API.SubscribeBatches:output_type -> liftbridge.sdk.RecordBatch
-	66,  // 126: liftbridge.sdk.API.Consume:output_type -> liftbridge.sdk.ConsumeResponse
-	106, // [106:127] is the sub-list for method output_type
-	85,  // [85:106] is the sub-list for method input_type
-	85,  // [85:85] is the sub-list for extension type_name
-	85,  // [85:85] is the sub-list for extension extendee
-	0,   // [0:85] is the sub-list for field type_name
+	65,  // 70: liftbridge.sdk.ConsumeRequest.open:type_name -> liftbridge.sdk.ConsumeOpen
+	68,  // 71: liftbridge.sdk.ConsumeRequest.starts:type_name -> liftbridge.sdk.PartitionStart
+	68,  // 72: liftbridge.sdk.ConsumeRequest.positions:type_name -> liftbridge.sdk.PartitionStart
+	64,  // 73: liftbridge.sdk.ConsumeRequest.pause:type_name -> liftbridge.sdk.PartitionName
+	64,  // 74: liftbridge.sdk.ConsumeRequest.resume:type_name -> liftbridge.sdk.PartitionName
+	67,  // 75: liftbridge.sdk.ConsumeRequest.reads:type_name -> liftbridge.sdk.PartitionRead
+	64,  // 76: liftbridge.sdk.ConsumeRequest.released:type_name -> liftbridge.sdk.PartitionName
+	60,  // 77: liftbridge.sdk.ConsumeOpen.start:type_name -> liftbridge.sdk.GroupStart
+	88,  // 78: liftbridge.sdk.ConsumeOpen.headers:type_name -> liftbridge.sdk.ConsumeOpen.HeadersEntry
+	66,  // 79: liftbridge.sdk.ConsumeOpen.session:type_name -> liftbridge.sdk.ConsumeSession
+	67,  // 80: liftbridge.sdk.ConsumeSession.held:type_name -> liftbridge.sdk.PartitionRead
+	1,   // 81: liftbridge.sdk.PartitionRead.stopPosition:type_name -> liftbridge.sdk.StopPosition
+	9,   // 82: liftbridge.sdk.ConsumeResponse.kind:type_name -> liftbridge.sdk.ConsumeResponse.Kind
+	64,  // 83: liftbridge.sdk.ConsumeResponse.lost:type_name -> liftbridge.sdk.PartitionName
+	49,  // 84: liftbridge.sdk.ConsumeResponse.records:type_name -> liftbridge.sdk.Record
+	62,  // 85: liftbridge.sdk.ConsumeResponse.assignment:type_name -> liftbridge.sdk.FetchConsumerGroupAssignmentsResponse
+	3,   // 86: liftbridge.sdk.ActivityStreamEvent.op:type_name -> liftbridge.sdk.ActivityStreamOp
+	73,  // 87: liftbridge.sdk.ActivityStreamEvent.createStreamOp:type_name -> liftbridge.sdk.CreateStreamOp
+	74,  // 88: liftbridge.sdk.ActivityStreamEvent.deleteStreamOp:type_name -> liftbridge.sdk.DeleteStreamOp
+	75,  // 89: liftbridge.sdk.ActivityStreamEvent.pauseStreamOp:type_name -> liftbridge.sdk.PauseStreamOp
+	76,  // 90: liftbridge.sdk.ActivityStreamEvent.resumeStreamOp:type_name -> liftbridge.sdk.ResumeStreamOp
+	77,  // 91: liftbridge.sdk.ActivityStreamEvent.setStreamReadonlyOp:type_name -> liftbridge.sdk.SetStreamReadonlyOp
+	78,  // 92: liftbridge.sdk.ActivityStreamEvent.joinConsumerGroupOp:type_name -> liftbridge.sdk.JoinConsumerGroupOp
+	79,  // 93: liftbridge.sdk.ActivityStreamEvent.leaveConsumerGroupOp:type_name -> liftbridge.sdk.LeaveConsumerGroupOp
+	31,  // 94: liftbridge.sdk.StreamMetadata.PartitionsEntry.value:type_name -> liftbridge.sdk.PartitionMetadata
+	13,  // 95: liftbridge.sdk.API.CreateStream:input_type -> liftbridge.sdk.CreateStreamRequest
+	15,  // 96: liftbridge.sdk.API.DeleteStream:input_type -> liftbridge.sdk.DeleteStreamRequest
+	17,  // 97: liftbridge.sdk.API.PauseStream:input_type -> liftbridge.sdk.PauseStreamRequest
+	19,  // 98: liftbridge.sdk.API.SetStreamReadonly:input_type -> liftbridge.sdk.SetStreamReadonlyRequest
+	22,  // 99: liftbridge.sdk.API.Subscribe:input_type -> liftbridge.sdk.SubscribeRequest
+	23,  // 100: liftbridge.sdk.API.FetchMetadata:input_type -> liftbridge.sdk.FetchMetadataRequest
+	25,  // 101: liftbridge.sdk.API.FetchPartitionMetadata:input_type -> liftbridge.sdk.FetchPartitionMetadataRequest
+	32,  // 102: liftbridge.sdk.API.Publish:input_type -> liftbridge.sdk.PublishRequest
+	32,  // 103: liftbridge.sdk.API.PublishAsync:input_type -> liftbridge.sdk.PublishRequest
+	45,  // 104: liftbridge.sdk.API.PublishToSubject:input_type -> liftbridge.sdk.PublishToSubjectRequest
+	51,  // 105: liftbridge.sdk.API.SetCursor:input_type -> liftbridge.sdk.SetCursorRequest
+	53,  // 106: liftbridge.sdk.API.FetchCursor:input_type -> liftbridge.sdk.FetchCursorRequest
+	55,  // 107: liftbridge.sdk.API.JoinConsumerGroup:input_type -> liftbridge.sdk.JoinConsumerGroupRequest
+	57,  // 108: liftbridge.sdk.API.LeaveConsumerGroup:input_type -> liftbridge.sdk.LeaveConsumerGroupRequest
+	59,  // 109: liftbridge.sdk.API.FetchConsumerGroupAssignments:input_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsRequest
+	70,  // 110: liftbridge.sdk.API.ReportConsumerGroupCoordinator:input_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorRequest
+	41,  // 111: liftbridge.sdk.API.Append:input_type -> liftbridge.sdk.AppendRequest
+	43,  // 112: liftbridge.sdk.API.FetchKey:input_type -> liftbridge.sdk.FetchKeyRequest
+	36,  // 113: liftbridge.sdk.API.PublishBatches:input_type -> liftbridge.sdk.PublishBatchRequest
+	22,  // 114: liftbridge.sdk.API.SubscribeBatches:input_type -> liftbridge.sdk.SubscribeRequest
+	63,  // 115: liftbridge.sdk.API.Consume:input_type -> liftbridge.sdk.ConsumeRequest
+	14,  // 116: liftbridge.sdk.API.CreateStream:output_type -> liftbridge.sdk.CreateStreamResponse
+	16,  // 117: liftbridge.sdk.API.DeleteStream:output_type -> liftbridge.sdk.DeleteStreamResponse
+	18,  // 118: liftbridge.sdk.API.PauseStream:output_type -> liftbridge.sdk.PauseStreamResponse
+	20,  // 119: liftbridge.sdk.API.SetStreamReadonly:output_type -> liftbridge.sdk.SetStreamReadonlyResponse
+	47,  // 120: liftbridge.sdk.API.Subscribe:output_type -> liftbridge.sdk.Message
+	24,  // 121: liftbridge.sdk.API.FetchMetadata:output_type -> liftbridge.sdk.FetchMetadataResponse
+	26,  // 122: liftbridge.sdk.API.FetchPartitionMetadata:output_type -> liftbridge.sdk.FetchPartitionMetadataResponse
+	34,  // 123: liftbridge.sdk.API.Publish:output_type -> liftbridge.sdk.PublishResponse
+	34,  // 124: liftbridge.sdk.API.PublishAsync:output_type -> liftbridge.sdk.PublishResponse
+	46,  // 125: liftbridge.sdk.API.PublishToSubject:output_type -> liftbridge.sdk.PublishToSubjectResponse
+	52,  // 126: liftbridge.sdk.API.SetCursor:output_type -> liftbridge.sdk.SetCursorResponse
+	54,  // 127: liftbridge.sdk.API.FetchCursor:output_type -> liftbridge.sdk.FetchCursorResponse
+	56,  // 128: liftbridge.sdk.API.JoinConsumerGroup:output_type -> liftbridge.sdk.JoinConsumerGroupResponse
+	58,  // 129: liftbridge.sdk.API.LeaveConsumerGroup:output_type -> liftbridge.sdk.LeaveConsumerGroupResponse
+	62,  // 130: liftbridge.sdk.API.FetchConsumerGroupAssignments:output_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsResponse
+	71,  // 131: liftbridge.sdk.API.ReportConsumerGroupCoordinator:output_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorResponse
+	34,  // 132: liftbridge.sdk.API.Append:output_type -> liftbridge.sdk.PublishResponse
+	44,  // 133: liftbridge.sdk.API.FetchKey:output_type -> liftbridge.sdk.FetchKeyResponse
+	39,  // 134: liftbridge.sdk.API.PublishBatches:output_type -> liftbridge.sdk.PublishBatchResponse
+	48,  // 135: liftbridge.sdk.API.SubscribeBatches:output_type -> liftbridge.sdk.RecordBatch
+	69,  // 136: liftbridge.sdk.API.Consume:output_type -> liftbridge.sdk.ConsumeResponse
+	116, // [116:137] is the sub-list for method output_type
+	95,  // [95:116] is the sub-list for method input_type
+	95,  // [95:95] is the sub-list for extension type_name
+	95,  // [95:95] is the sub-list for extension extendee
+	0,   // [0:95] is the sub-list for field type_name
 }
 
 func init() { file_liftbridge_sdk_api_proto_init() }
@@ -6760,7 +7335,7 @@ func file_liftbridge_sdk_api_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_liftbridge_sdk_api_proto_rawDesc), len(file_liftbridge_sdk_api_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   76,
+			NumMessages:   79,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -306,14 +306,15 @@ type Open struct {
 	// Jobs that the worker has started in an earlier call, and whose results are not confirmed. `lost` names those that it
 	// cannot keep. Send the unconfirmed results again, in this request or later.
 	Working []*Started `protobuf:"bytes,6,rep,name=working,proto3" json:"working,omitempty"`
-	// Settings of the queue. The most recently connected worker decides. 0 = unchanged, or initially the default.
+	// Settings of the queue. The most recently connected worker decides, unless an operator has set them (EditQueue in
+	// cluster.proto). 0 = unchanged, or initially the default.
 	MaxDeliver      uint32 `protobuf:"varint,7,opt,name=max_deliver,json=maxDeliver,proto3" json:"max_deliver,omitempty"`                    // default 5; up to 1,000,000
 	RetryDelayMs    uint32 `protobuf:"varint,8,opt,name=retry_delay_ms,json=retryDelayMs,proto3" json:"retry_delay_ms,omitempty"`            // after the first failure; it doubles with each further one. Default 1,000
 	MaxRetryDelayMs uint32 `protobuf:"varint,9,opt,name=max_retry_delay_ms,json=maxRetryDelayMs,proto3" json:"max_retry_delay_ms,omitempty"` // default 300,000
 	// If this call creates the queue in the partition: leave out the messages that are stored already.
 	NewOnly bool `protobuf:"varint,10,opt,name=new_only,json=newOnly,proto3" json:"new_only,omitempty"`
 	// Make the queue ordered, for all its workers and until it is deleted: the jobs of each key then run one at a time, in
-	// offset order.
+	// offset order. If an operator has turned the order off, the call fails with FAILED_PRECONDITION.
 	Ordered bool `protobuf:"varint,11,opt,name=ordered,proto3" json:"ordered,omitempty"`
 	// Optional: larger in each new call of this `worker`. An abandoned call that arrives late is then refused with ABORTED.
 	// Otherwise it would replace the current call, and the jobs that are not in its `working` would go to other workers.

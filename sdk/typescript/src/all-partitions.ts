@@ -2,7 +2,7 @@
 //
 // Invariants:
 // - A partition reads on only when its last records were taken, so a slow reader holds back all partitions.
-// - Partitions that are added later are read from their first message.
+// - Partitions that are added later are read from their first message, unless the subscription has a stop.
 // - A read-only partition is read again once it is writable, unless all partitions have ended by then.
 import { setMaxListeners } from "node:events";
 import { LiftbridgeError } from "./errors.js";
@@ -25,9 +25,10 @@ export async function firstRequests(
   options: SubscribeOptions,
   signal: AbortSignal,
 ): Promise<api.SubscribeRequest[]> {
-  const { stream, start = "earliest" } = options;
+  const { stream, start, stop } = options;
   const count = await countPartitions(transport, stream, signal);
-  if (count > 1 && start !== "earliest" && start !== "new" && BigInt(start) !== 0n) {
+  const isOffset = (position: unknown) => typeof position === "bigint" || typeof position === "number";
+  if (count > 1 && ((isOffset(start) && Number(start) !== 0) || isOffset(stop))) {
     const text = `stream ${stream} has ${count} partitions, each with its own offsets; name the partition of the offset`;
     throw new LiftbridgeError("INVALID_ARGUMENT", text);
   }
@@ -46,7 +47,7 @@ export async function* readAll(
   setMaxListeners(0, signal);
   const arrived: { records: SubscribedRecord[]; taken(): void }[] = [];
   const errors: unknown[] = [];
-  let unfinished = 0; // the partitions that are not at a read-only end
+  let unfinished = 0; // the partitions that are not at their stop or at a read-only end
   let wake = () => {};
   const fail = (error: unknown) => {
     if (!signal.aborted) errors.push(error);
@@ -61,6 +62,7 @@ export async function* readAll(
         await new Promise<void>((taken) => (arrived.push({ records, taken }), wake()));
       }
       if (--unfinished === 0) ended.abort();
+      if (options.stop != null) return;
       await sleep(METADATA_INTERVAL_MS, signal);
     }
   }
@@ -77,7 +79,7 @@ export async function* readAll(
   const undo = onAbort(stop, () => ended.abort());
   onAbort(signal, () => wake());
   for (const request of requests) follow(request).catch(fail);
-  followAdded().catch(fail);
+  if (options.stop == null) followAdded().catch(fail);
   try {
     while (arrived.length || !signal.aborted) {
       if (arrived.length) {

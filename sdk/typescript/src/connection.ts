@@ -1,8 +1,9 @@
 // One gRPC channel to one address. It closes its sockets when its last user has released it.
 import { AsyncLocalStorage } from "node:async_hooks";
 import { subscribe, unsubscribe } from "node:diagnostics_channel";
-import type { Socket } from "node:net";
+import { isIP, type Socket } from "node:net";
 import * as grpc from "@grpc/grpc-js";
+import type { Server } from "./settings.js";
 
 const { CONNECTING, IDLE, READY, SHUTDOWN } = grpc.connectivityState;
 
@@ -17,19 +18,28 @@ const CHANNEL_OPTIONS: grpc.ChannelOptions = {
   // grpc-js reports a write as done at once if it fits this buffer. A handler could then block before it is sent.
   "grpc.per_rpc_retry_buffer_size": 0,
   "grpc.enable_channelz": 0,
+  // The stubs keep their channel, which by default would keep the old IP address of a name for 30 s.
+  "grpc.dns_min_time_between_resolutions_ms": 1000,
 };
 
+// grpc-js always sends a TLS server name, and Node 25 refuses an IP address as that name.
+const NO_SERVER_NAME = "ip-address.invalid";
+
 export class Connection {
+  readonly address: string;
   readonly client: grpc.Client;
   readonly #sockets = new Set<Socket>();
   users = 1;
 
-  constructor(
-    readonly address: string,
-    credentials: grpc.ChannelCredentials,
-    options: grpc.ChannelOptions = {},
-  ) {
-    this.client = new grpc.Client(address, credentials, { ...CHANNEL_OPTIONS, ...options });
+  constructor({ host, text, isLoopback, credentials }: Server, options: grpc.ChannelOptions = {}) {
+    this.address = text;
+    // Without the scheme, a host named "unix" or "dns" would be taken for one.
+    this.client = new grpc.Client(`dns:${text}`, credentials, {
+      ...CHANNEL_OPTIONS,
+      ...(isIP(host) && { "grpc.ssl_target_name_override": NO_SERVER_NAME }),
+      "grpc.enable_http_proxy": isLoopback ? 0 : 1,
+      ...options,
+    });
   }
 
   get isConnecting(): boolean {

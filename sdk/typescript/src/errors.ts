@@ -19,12 +19,23 @@ export class LiftbridgeError extends Error {
   constructor(
     reason: Reason,
     message: string,
-    options: ErrorOptions & { errorClass?: ErrorClass; outcomeUnknown?: boolean } = {},
+    options: { cause?: unknown; errorClass?: ErrorClass; outcomeUnknown?: boolean } = {},
   ) {
     super(message, options);
     this.reason = reason;
     this.errorClass = options.errorClass ?? classes[reason] ?? "permanent";
     this.outcomeUnknown = options.outcomeUnknown ?? (reason === "OUTCOME_UNKNOWN" || reason === "PRODUCER_FORGOTTEN");
+  }
+}
+
+/** The newest message of the key is not the one that `after` names, so nothing was appended. */
+export class KeyConflictError extends LiftbridgeError {
+  /** `newestOffset` is the value of `after` that would have held, which is null if the key has no messages. */
+  constructor(
+    message: string,
+    readonly newestOffset: bigint | null,
+  ) {
+    super("KEY_CONFLICT", message);
   }
 }
 
@@ -53,6 +64,10 @@ export function fromStatus({ code, details, metadata }: StatusObject): Liftbridg
   const message = details.replace(/\s*Resolution note:\s*$/, ""); // grpc-js appends this even without a note
   // Without a reason, the error comes from the network or a proxy, whose codes say nothing about the request.
   if (!reason) return new LiftbridgeError(name, message, { errorClass: "reconnect" });
+  if (reason === "KEY_CONFLICT") {
+    const newest = /^\d+$/.exec(`${metadata.get("liftbridge-newest-offset")}`);
+    return new KeyConflictError(message, newest && BigInt(newest[0]));
+  }
   return new LiftbridgeError(reason, message, { errorClass: classes[reason] ?? classes[name] });
 }
 

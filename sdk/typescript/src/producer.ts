@@ -6,13 +6,16 @@
 // - A failure goes to the message's callback, or else to the log and to the next `flush` or `close`.
 import { randomBytes } from "node:crypto";
 import { setImmediate as nextTurn } from "node:timers/promises";
+import { inspect, types } from "node:util";
 import { compressionAlgorithms } from "@grpc/grpc-js";
 import { type Call, SILENCE_SECONDS } from "./call.js";
+import { DEFAULTS } from "./defaults.js";
 import { fromRefusal, hasReason, inDoubt, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
+import { injectedHeaders } from "./hooks.js";
 import { Retries } from "./retries.js";
 import type { Transport } from "./transport.js";
-import { type Bytes, toBuffer, toHeaders } from "./values.js";
+import { type Bytes, checkName, toBuffer, toHeaders } from "./values.js";
 
 const REQUEST_BYTES = 512 << 10;
 const RESEND_BYTES = 64 << 10; // of a request after a silent call, so that a slow link delivers it in time
@@ -20,12 +23,18 @@ const MESSAGE_OVERHEAD = 256; // about what a waiting message takes; it also lim
 const MAX_REQUESTS = 32;
 const MAX_PARTIAL_REQUESTS = 4; // with this many unanswered, messages wait until they fill a request
 const MAX_BUSY_MS = 5;
+const MAX_DELAY_MS = 3650 * 86_400_000;
 
 export interface Message {
   /** Chooses the partition. Messages with the same key are stored in the order of `send`. */
-  key?: Bytes;
-  value: Bytes;
-  headers?: Record<string, Bytes>;
+  key?: Bytes | null;
+  /** Null is stored as an empty value. */
+  value: Bytes | null;
+  headers?: Record<string, Bytes> | null;
+  /** Workers get the job this long after it was stored. Other readers get the message at once. */
+  delayMs?: number;
+  /** Likewise, but at a time. */
+  deliverAt?: Date;
 }
 
 export interface Ack {
@@ -38,6 +47,8 @@ export type Result = (Ack & { error?: undefined }) | { error: LiftbridgeError };
 export interface ProducerOptions {
   /** Compresses requests with gzip. */
   compression?: boolean;
+  /** Spreads messages without a key over all partitions, so they lose their order. By default they go to partition 0. */
+  spread?: boolean;
   /** `send` waits while the messages without a result take more than this. The default is 32 MiB. */
   bufferBytes?: number;
   /** A message without a result this long after `send` fails with `OUTCOME_UNKNOWN`. The default is two minutes. */
@@ -60,6 +71,19 @@ interface Request {
   isResent?: boolean;
 }
 
+function delayHeader(delayMs: number | undefined, deliverAt: Date | undefined): Record<string, Buffer> {
+  if (deliverAt == null && typeof delayMs === "number" && delayMs <= MAX_DELAY_MS) {
+    return { "Liftbridge-Delay": Buffer.from(`${Math.ceil(Math.max(delayMs, 0))}ms`) };
+  }
+  if (delayMs == null && types.isDate(deliverAt) && deliverAt.getUTCFullYear() < 2262) {
+    return { "Liftbridge-Deliver-At": Buffer.from((Math.max(deliverAt.getTime(), 0) / 1000).toFixed(3)) };
+  }
+  const given = inspect({ delayMs, deliverAt });
+  throw new RangeError(
+    `a job takes either delayMs of up to ten years, or a Date before 2262 as deliverAt, not ${given}`,
+  );
+}
+
 function splitForResend(request: Request): Request[] {
   const { number, entries } = request;
   const half = entries.length >> 1;
@@ -74,6 +98,7 @@ export class Producer {
   readonly #bufferBytes: number;
   readonly #timeoutMs: number;
   readonly #compression: compressionAlgorithms;
+  readonly #partition: api.PublishRequest_Partitioning;
   readonly #flushes = new Set<{ before: number; left: number; resolve(): void }>();
   readonly #blocked: (() => void)[] = [];
   readonly #queued: Entry[] = [];
@@ -96,10 +121,13 @@ export class Producer {
     options: ProducerOptions,
     private readonly onClosed: () => void,
   ) {
-    this.#bufferBytes = options.bufferBytes ?? 32 << 20;
-    this.#timeoutMs = options.deliveryTimeoutMs ?? 120_000;
-    this.#compression = options.compression ? compressionAlgorithms.gzip : compressionAlgorithms.identity;
-    if (typeof stream !== "string") throw new TypeError("a producer needs the name of a stream");
+    const defaults = DEFAULTS.producer;
+    const { PARTITION_BY_KEY, PARTITION_SPREAD } = api.PublishRequest_Partitioning;
+    this.#bufferBytes = options.bufferBytes ?? defaults.bufferBytes;
+    this.#timeoutMs = options.deliveryTimeoutMs ?? defaults.deliveryTimeoutMs;
+    this.#compression = compressionAlgorithms[(options.compression ?? defaults.compression) ? "gzip" : "identity"];
+    this.#partition = (options.spread ?? defaults.spread) ? PARTITION_SPREAD : PARTITION_BY_KEY;
+    checkName("stream", stream);
     if (!(this.#bufferBytes > 0 && this.#timeoutMs > 0)) {
       throw new RangeError("bufferBytes and deliveryTimeoutMs must be positive");
     }
@@ -109,9 +137,15 @@ export class Producer {
    * Takes a copy of a message, and resolves when there is room for the next one, not when it is stored.
    * `onResult` gets its offset or its error. Without `onResult`, a failure makes the next `flush` or `close` reject.
    */
-  async send({ key = "", value, headers }: Message, onResult?: (result: Result) => void): Promise<void> {
+  async send({ key, value, headers, delayMs, deliverAt }: Message, onResult?: (result: Result) => void): Promise<void> {
     if (this.#closing) throw new Error("the producer is closed");
-    const message = { key: toBuffer(key), value: toBuffer(value), headers: toHeaders(headers), correlationId: "" };
+    const message = {
+      key: toBuffer(key ?? "", "a key"),
+      value: toBuffer(value === null ? "" : value, "a value"),
+      headers: toHeaders(headers, injectedHeaders(this.transport.hooks)),
+      correlationId: "",
+    };
+    if (delayMs != null || deliverAt != null) Object.assign(message.headers, delayHeader(delayMs, deliverAt));
     let bytes = MESSAGE_OVERHEAD + message.key.length + message.value.length;
     for (const [name, content] of Object.entries(message.headers)) bytes += name.length + content.length;
     const now = performance.now();
@@ -168,7 +202,7 @@ export class Producer {
   /** Makes one call after another, for as long as messages have no result. */
   async #run(): Promise<void> {
     this.#isRunning = true;
-    const retries = new Retries(`producer of ${this.stream}`, this.transport.log);
+    const retries = new Retries(`producer of ${this.stream}`, this.transport);
     const expiry = setInterval(() => this.#expire(), Math.min(1000, this.#timeoutMs / 10));
     const signal = this.#closed.signal;
     let silences = 0; // calls that have fallen silent since the last response
@@ -243,7 +277,7 @@ export class Producer {
   #encodable({ number, entries }: Request, age: number): api.PublishBatchRequest {
     return {
       stream: this.stream,
-      partition: api.PublishRequest_Partitioning.PARTITION_BY_KEY,
+      partition: this.#partition,
       ackPolicy: api.AckPolicy.ALL,
       messages: entries.map((entry) => entry.message),
       correlationId: `${number}`,
@@ -257,7 +291,7 @@ export class Producer {
   #receive(response: api.PublishBatchResponse): void {
     const position = this.#unanswered.findIndex((request) => `${request.number}` === response.correlationId);
     if (position < 0) return;
-    const [{ entries, isResent }] = this.#unanswered.splice(position, 1);
+    const [{ entries, isResent, firstSent }] = this.#unanswered.splice(position, 1);
     const toError = (refusal: api.PublishAsyncError) => {
       const error = fromRefusal(refusal);
       // The server checks these before it looks for a duplicate.
@@ -275,6 +309,13 @@ export class Producer {
       this.#settle(entry, error ? { error } : { partition, offset: response.offsets[index] });
     });
     this.#sendQueued();
+    this.transport.hooks.onPublished?.({
+      stream: this.stream,
+      messages: entries.length,
+      bytes: entries.reduce((sum, entry) => sum + entry.bytes - MESSAGE_OVERHEAD, 0),
+      durationMs: performance.now() - firstSent,
+      error: errors.find(Boolean),
+    });
   }
 
   /** The server does not say which request is too large, but if any is, the largest one is. */

@@ -1,6 +1,7 @@
 // Decides which errors are retried, and waits between attempts.
 import { setTimeout } from "node:timers/promises";
 import { LiftbridgeError, type Reason } from "./errors.js";
+import type { Hooks } from "./hooks.js";
 
 const MIN_DELAY_MS = 100;
 const MAX_DELAY_MS = 2000;
@@ -30,7 +31,7 @@ export class Retries {
   /** `alsoRetried` has permanent reasons after which this operation can start over. */
   constructor(
     private readonly what: string,
-    private readonly log: Log,
+    private readonly observers: { log: Log; hooks: Hooks },
     private readonly alsoRetried: Reason[] = [],
   ) {}
 
@@ -48,7 +49,8 @@ export class Retries {
       if (++this.#refusals === 1) this.#refusedSince = performance.now();
       if (this.#refusals >= MIN_REFUSALS && performance.now() - this.#refusedSince > TOKEN_RENEWAL_MS) throw error;
     }
-    this.log(`${this.what}: retrying after ${error.reason}: ${error.message}`);
+    this.observers.log(`${this.what}: retrying after ${error.reason}: ${error.message}`);
+    this.observers.hooks.onRetry?.({ what: this.what, error });
     const delay = this.#delay * (0.5 + Math.random() / 2);
     this.#delay = Math.min(2 * this.#delay, MAX_DELAY_MS);
     await sleep(delay, signal);

@@ -1,11 +1,14 @@
 // The subscription to one partition, which continues after its last record whenever its call breaks.
 import type { Call } from "./call.js";
+import { DEFAULTS } from "./defaults.js";
 import { hasReason, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
+import { parsePosition, parseStart, type Start, type Stop } from "./positions.js";
 import { Retries } from "./retries.js";
 import type { Transport } from "./transport.js";
 import { type Bytes, toHeaders } from "./values.js";
 
+const { STOP_OFFSET, STOP_TIMESTAMP } = api.StopPosition;
 const REQUEST_HEADERS = { "liftbridge-heartbeat": "2000", "liftbridge-gaps": "1" };
 const MAX_BATCH_BYTES = 256 << 10; // grpc-js buffers 16 responses for a reader that has stopped
 
@@ -18,28 +21,49 @@ export interface SubscribeOptions {
   /** The only partition to read. By default all are read, including those that are added later. */
   partition?: number;
   /**
-   * The offset of the first record, or `earliest`, which is the default, or `new`. If the log lacks the offset, reading
-   * begins at its nearest end, with a warning. An offset other than 0 needs a `partition` if the stream has several.
+   * The default is `earliest`. If the log lacks an offset, reading begins at its nearest end, with a warning.
+   * An offset other than 0 needs a `partition` if the stream has several.
    */
-  start?: "earliest" | "new" | bigint | number;
+  start?: Start;
+  /** Ends the iteration there. An offset needs a `partition` if the stream has several, and a time must have passed. */
+  stop?: Stop;
   /** Delivers only the records that have all of these headers with these values. */
   headers?: Record<string, Bytes>;
   /** Ends the iteration, without an error. */
   signal?: AbortSignal;
 }
 
-/** Returns the first request. A start at the end of the log or beyond it is fixed here, because the end moves. */
+function setStop(request: api.SubscribeRequest, stop: Stop): void {
+  const { offset, timestamp } = parsePosition("stop", stop, "latest");
+  request.stopPosition = timestamp === undefined ? STOP_OFFSET : STOP_TIMESTAMP;
+  request.stopOffset = offset ?? 0n;
+  request.stopTimestamp = timestamp ?? 0n;
+  if (offset !== undefined && (offset < 0n || offset < request.startOffset)) {
+    throw new LiftbridgeError("INVALID_ARGUMENT", `the stop offset ${offset} is before the start`);
+  }
+  if (request.stopTimestamp / 1_000_000n > Date.now()) {
+    throw new LiftbridgeError(
+      "INVALID_ARGUMENT",
+      "the stop time is in the future, so the last message is not known yet",
+    );
+  }
+}
+
+/** Returns the first request. A position at the end of the log, or a start beyond it, is fixed here, because the end moves. */
 export async function firstRequest(
   transport: Transport,
-  { stream, start = "earliest", headers }: SubscribeOptions,
+  { stream, start = DEFAULTS.subscription.start, stop, headers }: SubscribeOptions,
   partition: number,
   signal: AbortSignal,
 ): Promise<api.SubscribeRequest> {
   const request = api.SubscribeRequest.create({ stream, partition, headers: toHeaders(headers) });
+  const { position, offset, timestamp } = parseStart(start);
   request.maxBatchBytes = MAX_BATCH_BYTES;
-  request.startPosition = start === "earliest" ? api.StartPosition.EARLIEST : api.StartPosition.OFFSET;
-  if (start !== "new" && start !== "earliest") request.startOffset = BigInt(start);
-  if (start === "new" || request.startOffset > 0n) {
+  request.startPosition = start === "new" ? api.StartPosition.OFFSET : position;
+  request.startOffset = offset;
+  request.startTimestamp = timestamp;
+  if (stop != null) setStop(request, stop);
+  if (start === "new" || offset > 0n || stop === "latest") {
     // A paused partition has no leader, so waiting for that would hide the pause.
     const streams = api.FetchMetadataRequest.create({ streams: [stream] });
     const { streamMetadata } = await transport.unary(api.APIService.fetchMetadata, streams, signal);
@@ -54,22 +78,24 @@ export async function firstRequest(
     if (isBeyond)
       transport.log(`offset ${start} is beyond the end of ${stream}/${partition}, so reading begins at ${end}`);
     if (isBeyond || start === "new") request.startOffset = end;
+    if (stop === "latest") request.stopOffset = newestOffset;
   }
   api.SubscribeRequest.encode(request); // grpc-js would report an invalid request like a failure of the network
   return request;
 }
 
-/** Yields the records of each response, until the signal aborts or a read-only partition ends. Advances `request`. */
+/** Yields the records of each response, until the signal, the stop or the end of a read-only partition. Advances `request`. */
 export async function* read(
   transport: Transport,
   request: api.SubscribeRequest,
   signal: AbortSignal,
 ): AsyncGenerator<SubscribedRecord[], void> {
   const what = `subscription to ${request.stream}/${request.partition}`;
-  const retries = new Retries(what, transport.log);
+  const retries = new Retries(what, transport);
   let call: Call<api.SubscribeRequest, api.RecordBatch> | undefined;
-  while (!signal.aborted) {
-    let hasDelivered = false;
+  let emptyEnds = 0;
+  while (!signal.aborted && !(request.stopPosition === STOP_OFFSET && request.startOffset > request.stopOffset)) {
+    let hasResponded = false;
     try {
       call = await transport.open(api.APIService.subscribeBatches, {
         signal,
@@ -81,22 +107,24 @@ export async function* read(
       call.end();
       for await (const { records, offset } of call) {
         retries.reset();
+        hasResponded = true;
         // With this state, the next call fails instead of continuing in a log that has lost what was read.
         request.readerState = call.headers?.get("liftbridge-reader-state").at(0)?.toString() ?? request.readerState;
         if (offset > 0n) transport.log(`${what}: records before offset ${offset} were removed before they were read`);
-        if (!records.length) continue;
+        else if (!records.length) continue;
         const batch = records as SubscribedRecord[];
         for (const record of batch) record.partition = request.partition;
         request.startPosition = api.StartPosition.OFFSET;
-        request.startOffset = batch[batch.length - 1].offset + 1n;
-        hasDelivered = true;
-        yield batch;
+        request.startOffset = batch.length ? batch[batch.length - 1].offset + 1n : offset;
+        emptyEnds = -1;
+        if (batch.length) yield batch;
       }
       throw new LiftbridgeError("UNAVAILABLE", "the server has ended the call");
     } catch (error) {
-      if (!hasReason(error, "END_OF_READONLY")) await retries.wait(error, signal);
-      // grpc-js drops unread responses when a call fails, so only a call without records proves the end.
-      else if (!hasDelivered) return;
+      if (!hasReason(error, "END_OF_READONLY", "STOP_REACHED", "EMPTY_RANGE")) await retries.wait(error, signal);
+      // When a call fails, grpc-js can drop all responses but the first. Only a call without any proves the end, or
+      // else a second one that has nothing but heartbeats.
+      else if (!hasResponded || ++emptyEnds > 1) return;
     }
   }
 }

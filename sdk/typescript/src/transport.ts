@@ -5,22 +5,15 @@ import * as grpc from "@grpc/grpc-js";
 import { Call, type Method, SILENCE_SECONDS } from "./call.js";
 import { Connection } from "./connection.js";
 import { LiftbridgeError } from "./errors.js";
+import { containErrors, type Hooks } from "./hooks.js";
 import { type Log, onAbort, Retries } from "./retries.js";
+import { type ClientOptions, resolveSettings, type Server, type Settings } from "./settings.js";
 
+/** How long the unary calls of a program are retried. */
+export const RETRY_MS = 60_000;
 const MAX_CALLS = 90; // on one connection; proxies allow 100 by default
 const AVOID_SILENT_MS = 30_000;
 const SLOW_LINK_AFTER = 2; // silent calls in a row
-
-export interface ClientOptions {
-  /** One or more addresses, as `HOST:PORT`. They are tried in this order. */
-  servers: string | string[];
-  /** Turns TLS on. The values are PEM, not file names. Without `ca`, Node's authorities are trusted. */
-  tls?: boolean | { ca?: string | Buffer; cert?: string | Buffer; key?: string | Buffer };
-  /** Is asked for a token before each call. It needs `tls`. */
-  token?: () => string | Promise<string>;
-  /** Gets warnings, such as the causes of retries. They go to `console.warn` by default. */
-  log?: Log;
-}
 
 interface OpenOptions {
   /** Cancels the call. */
@@ -35,42 +28,36 @@ interface OpenOptions {
 
 export class Transport {
   readonly log: Log;
-  readonly #addresses: string[];
-  readonly #credentials: grpc.ChannelCredentials;
-  readonly #token: ClientOptions["token"];
+  readonly hooks: Hooks;
+  readonly #servers: Server[];
+  readonly #token: Settings["token"];
   readonly #avoidedUntil = new Map<string, number>();
   #moves = 0;
   #shared: Connection | undefined;
 
-  constructor({ servers, tls, token, log }: ClientOptions) {
-    this.#addresses = [servers].flat();
-    if (!this.#addresses.length || !this.#addresses.every(Boolean)) throw new TypeError("servers needs an address");
-    if (token && !tls) throw new TypeError("a token needs tls, because others could read it otherwise");
-    const { ca, key, cert } = typeof tls === "object" ? tls : {};
-    const [authority, privateKey, chain] = [ca, key, cert].map((pem) => (pem ? Buffer.from(pem) : null));
-    this.#credentials = tls
-      ? grpc.credentials.createSsl(authority, privateKey, chain)
-      : grpc.credentials.createInsecure();
+  constructor(options: ClientOptions) {
+    const { servers, token } = resolveSettings(options);
+    this.#servers = servers;
     this.#token = token;
-    this.log = log ?? ((message) => console.warn(`liftbridge: ${message}`));
+    this.log = options.log ?? ((message) => console.warn(`liftbridge: ${message}`));
+    this.hooks = containErrors(options.hooks ?? {}, this.log);
   }
 
   get address(): string {
-    return this.#addresses[0];
+    return this.#servers[0].text;
   }
 
   /** Returns a new connection to the current server, which the caller has to release. */
   connect(options?: grpc.ChannelOptions): Connection {
-    return new Connection(this.address, this.#credentials, options);
+    return new Connection(this.#servers[0], options);
   }
 
   async metadata(headers: Record<string, string> = {}): Promise<grpc.Metadata> {
     const metadata = grpc.Metadata.fromHttp2Headers(headers);
     try {
-      if (this.#token) metadata.set("authorization", `Bearer ${(await this.#token()).trim()}`);
+      if (this.#token) metadata.set("authorization", `Bearer ${await this.#token()}`);
     } catch (cause) {
-      // The text of the cause could contain the token.
-      throw new LiftbridgeError("UNAUTHENTICATED", "the token function has returned no usable token", { cause });
+      throw new LiftbridgeError("UNAUTHENTICATED", `there is no usable token: ${cause}`, { cause });
     }
     return metadata;
   }
@@ -99,10 +86,19 @@ export class Transport {
     return call;
   }
 
-  /** Makes a unary call. It retries until the signal aborts, or gives up at the first error after `retryMs`. */
-  async unary<In, Out>(method: Method<In, Out>, request: In, signal: AbortSignal, retryMs = Infinity): Promise<Out> {
+  /**
+   * Makes a unary call. It retries until the signal aborts, or gives up at the first error after `retryMs`.
+   * `resent` returns the request of each retry.
+   */
+  async unary<In, Out>(
+    method: Method<In, Out>,
+    request: In,
+    signal: AbortSignal,
+    retryMs = Infinity,
+    resent = () => request,
+  ): Promise<Out> {
     method.requestSerialize(request); // grpc-js would report an invalid request like a failure of the network
-    const retries = new Retries(method.path, this.log);
+    const retries = new Retries(method.path, this);
     const giveUpAt = performance.now() + retryMs;
     for (;;) {
       try {
@@ -118,6 +114,7 @@ export class Transport {
         if (performance.now() > giveUpAt) throw error;
         await retries.wait(error, signal);
         signal.throwIfAborted();
+        request = resent();
       }
     }
   }
@@ -139,7 +136,7 @@ export class Transport {
     this.#moves++;
     this.disconnect();
     const now = performance.now();
-    const next = this.#addresses.findIndex((each, index) => index > 0 && (this.#avoidedUntil.get(each) ?? 0) <= now);
-    this.#addresses.push(...this.#addresses.splice(0, Math.max(next, 1)));
+    const next = this.#servers.findIndex(({ text }, index) => index > 0 && (this.#avoidedUntil.get(text) ?? 0) <= now);
+    this.#servers.push(...this.#servers.splice(0, Math.max(next, 1)));
   }
 }

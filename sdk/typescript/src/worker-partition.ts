@@ -69,7 +69,7 @@ export class WorkerPartition {
   async run(): Promise<void> {
     const { stream, partition, group } = this.open;
     const what = `worker of ${group} in ${stream}/${partition}`;
-    const retries = new Retries(what, this.transport.log, ["ABORTED"]);
+    const retries = new Retries(what, this.transport, ["ABORTED"]);
     const signal = this.#abandon.signal;
     while (!signal.aborted && !(this.#isLeaving && !this.#started.size)) {
       try {
@@ -106,13 +106,19 @@ export class WorkerPartition {
   send(): Promise<void> {
     if (!this.#call) return this.#written;
     const request = this.#next;
-    const credit = this.scheduler.creditOf(this);
+    let credit = this.scheduler.creditOf(this);
     // When jobs have become slow or the worker stops, other workers should get the reserve.
     if (this.#reserve.length > 2 * credit) request.release = this.#reserve.splice(credit).map((job) => job.offset);
-    if (credit !== this.#credit) request.credit = this.#credit = credit;
     const { start, done, retry, reject, release } = request;
     const hasJobs = [start, done, retry, reject, release].some((list) => list.length);
-    if (!hasJobs && !request.extend && request.credit === undefined) return this.#written;
+    // While the reserve is ample, results use up the credit, so that the server replaces many jobs in one response.
+    const isAmple = this.#reserve.length > 0.75 * credit;
+    if (isAmple) credit = Math.min(credit, Math.max(this.#credit - done.length, 0));
+    // The estimate changes with every job, which is not worth a request of its own.
+    const isCreditDue =
+      Math.abs(credit - this.#credit) > this.#credit / 8 || (!this.#reserve.length && credit > this.#credit);
+    if (!hasJobs && !request.extend && !isCreditDue) return this.#written;
+    if (credit !== this.#credit) request.credit = this.#credit = credit;
     if (request.extend) this.#extensions.push({ sequence: request.sequence, sentAt: performance.now() });
     request.unhurried = !this.#opened?.ordered; // in an ordered queue, the next job of a key waits for the confirmation
     this.#next = queue.WorkRequest.create({ sequence: request.sequence + 1n });

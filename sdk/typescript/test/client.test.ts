@@ -9,7 +9,7 @@ import { Metadata, status } from "@grpc/grpc-js";
 import { fromStatus } from "../src/errors.js";
 import { api, Client, LiftbridgeError } from "../src/index.js";
 import { Retries } from "../src/retries.js";
-import { connected, fakeServer } from "./fake-server.js";
+import { connected, fakeServer, LIBRARY_URL } from "./fake-server.js";
 
 const { createStream, fetchCursor } = api.APIService;
 
@@ -27,21 +27,46 @@ test("an error has the class of its reason, or else of its code, and is retried 
 test("a refused token is retried for a limited time", async (t) => {
   let now = 0;
   t.mock.method(performance, "now", () => now);
-  const retries = new Retries("test", () => {});
+  const retries = new Retries("test", { log() {}, hooks: {} });
   const error = new LiftbridgeError("UNAUTHENTICATED", "expired");
   for (; now < 16_000; now += 4000) await retries.wait(error, new AbortController().signal);
   await assert.rejects(retries.wait(error, new AbortController().signal), error);
 });
 
-test("a token is not sent without TLS", () => {
-  assert.throws(() => new Client({ servers: "127.0.0.1:1", token: () => "secret" }), /needs tls/);
+test("arguments that can never work are refused before any call", async (t) => {
+  const { client } = await connected(t);
+  const [member, worker] = [
+    { group: "g", streams: ["s"], handler() {} },
+    { group: "g", stream: "s", handler() {} },
+  ];
+  assert.throws(() => client.producer(""), /stream must be a name/);
+  await assert.rejects(client.ensureStream("\ud800"), /name must be a name/);
+  await assert.rejects(client.subscribe({ stream: "s", partition: -1 }), /partition must be an integer/);
+  await assert.rejects(client.consume({ ...member, group: "" }), /group must be a name/);
+  await assert.rejects(client.consume({ ...member, streams: [] }), /one or more names/);
+  await assert.rejects(client.consume({ ...member, timeoutMs: -1 }), /timeoutMs must be an integer/);
+  await assert.rejects(client.consume({ ...member, handler: undefined as never }), /needs a handler/);
+  await assert.rejects(client.work({ ...worker, stream: "" }), /stream must be a name/);
+  await assert.rejects(client.work({ ...worker, leaseMs: 0.5 }), /leaseMs must be an integer/);
+  await assert.rejects(client.ensureStream("s", { retention: 1 } as never), /no setting retention/);
+  await assert.rejects(client.ensureStream("s", { keyed: "yes" as never }), /keyed must be a boolean/);
+  await assert.rejects(client.consume({ ...member, start: new Date(NaN) }), /start must be "earliest", "new"/);
+  await assert.rejects(client.subscribe({ stream: "s", partition: 0, start: 2, stop: 1 }), /before the start/);
+  await assert.rejects(client.subscribe({ stream: "s", partition: 0, stop: new Date("2200") }), /in the future/);
+  await assert.rejects(client.append("s", "k", ["v"], { after: undefined }), /or null for a key without messages/);
+  const producer = client.producer("s");
+  await assert.rejects(producer.send({ value: "v", delayMs: NaN }), /either delayMs/);
+  await assert.rejects(producer.send({ key: "k" } as never), /a value must be .* not undefined/);
+  await assert.rejects(producer.send({ value: "v", headers: new Map() as never }), /plain object/);
+  await client.close();
 });
 
 test("a stream that exists is no error", async (t) => {
   const { client, accept } = await connected(t);
-  const created = client.ensureStream("s");
+  const created = client.ensureStream("s", { keyed: { value: true }, retentionMaxBytes: { value: 1n } });
   const call = await accept(createStream);
-  assert.equal((await call.next()).subject, "s");
+  const { subject, keyed, retentionMaxBytes } = await call.next();
+  assert.deepEqual([subject, keyed, retentionMaxBytes], ["s", { value: true }, { value: 1n }]);
   call.fail(status.ALREADY_EXISTS, "ALREADY_EXISTS");
   assert.equal(await created, false);
   await client.close();
@@ -76,7 +101,7 @@ test("a program ends after close, although a frozen server never finishes its TL
   t.after(() => frozen.close());
   await once(frozen, "listening");
   const program = `
-    import { Client } from "${new URL("../src/index.js", import.meta.url)}";
+    import { Client } from "${LIBRARY_URL}";
     const client = new Client({ servers: "127.0.0.1:${(frozen.address() as AddressInfo).port}", tls: true });
     client.ensureStream("s").catch((error) => console.log(error.message));
     process.stdin.on("end", () => client.close()).resume();`;

@@ -2,8 +2,12 @@
 import { on } from "node:events";
 import { PassThrough } from "node:stream";
 import type { TestContext } from "node:test";
+import { pathToFileURL } from "node:url";
 import * as grpc from "@grpc/grpc-js";
 import { api, Client, type ClientOptions, queue } from "../src/index.js";
+
+/** For the programs that tests start. */
+export const LIBRARY_URL = pathToFileURL(require.resolve("../src/index.js"));
 
 export class FakeCall<In, Out> {
   readonly #requests: AsyncIterator<In[]>;

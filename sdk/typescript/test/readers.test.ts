@@ -2,9 +2,10 @@ import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { test, type TestContext } from "node:test";
 import { status } from "@grpc/grpc-js";
-import { api, type Job, queue } from "../src/index.js";
+import { callHandler } from "../src/hooks.js";
+import { api, hasReason, type Job, queue } from "../src/index.js";
 import { creditFor } from "../src/worker.js";
-import { connected, fakeServer, gate } from "./fake-server.js";
+import { connected, fakeServer, gate, LIBRARY_URL } from "./fake-server.js";
 
 const { consume, fetchMetadata, subscribeBatches } = api.APIService;
 
@@ -63,6 +64,99 @@ test("a member commits nothing after its handler has failed, and leaves", async 
   await client.close();
 });
 
+test("a member pauses after the running batch, and drops the records that arrive before the answer", async (t) => {
+  const { client, accept } = await connected(t);
+  const handled: bigint[] = [];
+  const member = client.consume({
+    group: "g",
+    streams: ["s"],
+    handler: ({ records: [{ offset }] }) => handled.push(offset) === 1 && member.pause("s", 0),
+  });
+  const call = await accept(consume);
+  const send = (id: bigint, offset: bigint) =>
+    call.stream.write(api.ConsumeResponse.create({ id, stream: "s", records: [{ offset }] }));
+  send(1n, 0n);
+  send(2n, 1n);
+  assert.equal((await call.next(({ commit, pause }) => commit || pause.length)).commit, 1n);
+  assert.deepEqual((await call.next()).pause, [{ stream: "s", partition: 0 }]);
+  member.resume("s", 0);
+  send(3n, 2n);
+  call.stream.write(api.ConsumeResponse.create({ kind: api.ConsumeResponse_Kind.PAUSED, stream: "s", version: 1 }));
+  send(4n, 1n);
+  await call.next(({ commit }) => commit === 4n);
+  assert.deepEqual(handled, [0n, 1n]);
+  call.fail(status.RESOURCE_EXHAUSTED, "END_OF_READONLY");
+  await Promise.all([member, client.close()]);
+});
+
+test("a member rejoins if its handler passes on a failed commit, and an older server refuses", async (t) => {
+  const { client, accept } = await connected(t);
+  const ends: string[] = [];
+  const member = client.consume({
+    group: "g",
+    streams: ["s"],
+    onRevoked: () => ends.push("revoked"),
+    onLost: () => ends.push("lost"),
+    handler: ({ commit, records }) =>
+      commit(records[0]).catch((cause) => Promise.reject(new Error("cannot commit", { cause }))),
+  });
+  async function deliver(version: number) {
+    const call = await accept(consume);
+    const kind = api.ConsumeResponse_Kind.ASSIGNED;
+    call.stream.write(api.ConsumeResponse.create({ id: 1n, kind, stream: "s", version }));
+    call.stream.write(api.ConsumeResponse.create({ id: 2n, stream: "s", records: [{}] }));
+    return call;
+  }
+  const current = await deliver(1);
+  await current.next(({ confirm }) => confirm);
+  current.stream.write(api.ConsumeResponse.create({ kind: api.ConsumeResponse_Kind.STORED, lost: [{ stream: "s" }] }));
+  await current.halfClosed;
+  current.stream.end();
+  const older = await deliver(0);
+  await older.halfClosed;
+  assert.throws(() => member.pause("s", 0), { reason: "UNIMPLEMENTED" });
+  older.stream.end();
+  await assert.rejects(member, (error: Error) => hasReason(error.cause, "UNIMPLEMENTED"));
+  assert.deepEqual(ends, ["lost", "revoked"]);
+  await client.close();
+});
+
+test("a pause that has ended before an older server's first response commits no records", async (t) => {
+  const { client, accept } = await connected(t);
+  const member = client.consume({ group: "g", streams: ["s"], handler() {} });
+  member.pause("s", 0);
+  const call = await accept(consume);
+  member.resume("s", 0);
+  call.stream.on("data", ({ commit }) => assert.equal(commit, 0n));
+  call.stream.write(api.ConsumeResponse.create({ id: 1n, kind: api.ConsumeResponse_Kind.ASSIGNED, stream: "s" }));
+  call.stream.write(api.ConsumeResponse.create({ id: 2n, stream: "s", records: [{}] }));
+  await call.halfClosed;
+  call.stream.end();
+  await assert.rejects(member, { reason: "UNIMPLEMENTED" });
+  await client.close();
+});
+
+test("an append that is aborted on its way may be stored, and is reported to the hooks", async (t) => {
+  const errors: unknown[] = [];
+  const { client, accept } = await connected(t, {
+    hooks: { onPublished: ({ error }) => errors.push(error), injectHeaders: (headers) => (headers.trace = "new") },
+  });
+  const abort = new AbortController();
+  const appended = client.append("s", "k", [{ value: "v", headers: { trace: "old" } }], { signal: abort.signal });
+  const { events } = await (await accept(api.APIService.append)).next();
+  assert.equal(`${events[0].headers.trace}`, "new");
+  abort.abort();
+  await assert.rejects(appended, (error) => hasReason(error, "OUTCOME_UNKNOWN") && error === errors[0]);
+  await client.close();
+});
+
+test("a handler's failure counts although the wrapping hook ignores it", async () => {
+  const [error, delivery] = [new Error("bad record"), { stream: "s", partition: 0, messages: 1, headers: {} }];
+  const handler = () => Promise.reject(error);
+  await assert.rejects(callHandler({ wrapHandler: (_, run) => void run() }, delivery, handler), error);
+  await assert.rejects(callHandler({ wrapHandler() {} }, delivery, handler), /without calling the handler/);
+});
+
 test("a member logs an uncovered period, and commits it", async (t) => {
   const { client, accept, logged } = await connected(t);
   const member = client.consume({ group: "g", streams: ["s"], handler() {} });
@@ -93,13 +187,33 @@ test("closing the client waits for a member's handler, and commits its batch", a
   await Promise.all([member, closed]);
 });
 
+test("a worker warns once of a handler that hangs, and lets it finish", async (t) => {
+  let now = 0;
+  t.mock.method(performance, "now", () => now);
+  t.mock.timers.enable({ apis: ["setInterval"] });
+  const [began, mayEnd] = [gate(), gate()];
+  const { acceptWork, stop, logged } = await startWorker(t, () => (began.open(), mayEnd));
+  const { call, respond } = await acceptWork();
+  respond({ jobs: [{ offset: 5n }] });
+  await began;
+  t.mock.timers.tick(1000);
+  assert.equal(logged.length, 0);
+  now = 60_000;
+  t.mock.timers.tick(2000);
+  assert.match(logged.join(), /^job 5 of s\/0: the handler has not returned within 60s/);
+  mayEnd.open();
+  await call.next(({ done }) => done.length);
+  await stop();
+  assert.equal(logged.length, 1);
+});
+
 test("the credit follows the examples of the worker protocol", () => {
   assert.deepEqual([creditFor(10, 100, 10), creditFor(10, 0, 10), creditFor(1, 100, 5000)], [235, 35, 1]);
   assert.equal(creditFor(100, 100, 0.01), 10_000);
 });
 
 async function startWorker(t: TestContext, handler: (job: Job) => unknown) {
-  const { client, accept } = await connected(t);
+  const { client, accept, logged } = await connected(t);
   const worker = client.work({ stream: "s", group: "g", handler });
   const metadata = await accept(fetchMetadata);
   metadata.respond(api.FetchMetadataResponse.create());
@@ -112,7 +226,7 @@ async function startWorker(t: TestContext, handler: (job: Job) => unknown) {
     void call.halfClosed.then(() => call.stream.end());
     return { call, first, respond };
   }
-  return { acceptWork, stop: () => Promise.all([client.close(), worker]) };
+  return { acceptWork, logged, stop: () => Promise.all([client.close(), worker]) };
 }
 
 test("a worker reclaims a job whose result is unconfirmed, and sends the result again", async (t) => {
@@ -146,7 +260,7 @@ test("the start of a job reaches the server although its handler blocks the even
   const { address, accept } = await fakeServer(t);
   const program = `
     import { readSync } from "node:fs";
-    import { Client } from "${new URL("../src/index.js", import.meta.url)}";
+    import { Client } from "${LIBRARY_URL}";
     const handler = () => (readSync(0, Buffer.alloc(1)), process.exit());
     await new Client({ servers: "${address}" }).work({ stream: "s", group: "g", handler });`;
   const child = spawn(process.execPath, ["--input-type=module", "-e", program]);

@@ -1,13 +1,17 @@
 """Runs each test for each language, and provides a single server with a relay in front of it."""
 
 import pytest
-from client_builds import BUILD_SECONDS, LANGUAGES
+from client_builds import BUILD_SECONDS, DRIVEN_LANGUAGES
 from harness import Server
 from sdk_drivers import Drivers
 from sdk_pipelines import Relays
 
+from liftbridge.client import sync
 
-@pytest.fixture(params=[pytest.param(each, marks=pytest.mark.timeout(BUILD_SECONDS)) for each in LANGUAGES])
+
+@pytest.fixture(
+    params=[pytest.param(each, marks=pytest.mark.timeout(BUILD_SECONDS)) for each in DRIVEN_LANGUAGES]
+)
 def language(request):
     return request.param
 
@@ -18,7 +22,11 @@ def languages(request):
     items = [
         each for each in request.session.items if each.path == request.path and hasattr(each, "callspec")
     ]
-    return [name for name in LANGUAGES if any(each.callspec.params.get("language") == name for each in items)]
+    return [
+        name
+        for name in DRIVEN_LANGUAGES
+        if any(each.callspec.params.get("language") == name for each in items)
+    ]
 
 
 @pytest.fixture(scope="module")
@@ -30,6 +38,12 @@ def server(tmp_path_factory):
 @pytest.fixture(scope="module")
 def api(server):
     return server.api()
+
+
+@pytest.fixture(scope="module")
+def client(server):
+    with sync.connect(server.address) as connected:
+        yield connected
 
 
 @pytest.fixture

@@ -1,20 +1,43 @@
-"""Runs the drivers of the libraries in sdk/, and compares what they report with the stored log.
+"""Runs the drivers of the four libraries, and compares what they report with the stored log.
 
 A driver uses only its library's public API, and is started as `driver MODE key=value ...`. Every mode takes
 `servers` and `stream`, and optionally the files `ca`, `cert`, `key` and `tokenfile`.
 
     mode       further arguments                            output
-    produce    compression, buffer, timeout_ms              acked VALUE PARTITION OFFSET,
-                                                            failed VALUE REASON CLASS
-    subscribe  partition, start (earliest, new, an offset)  got PARTITION OFFSET KEY VALUE HEADER
-    consume    group, id, delay_ms, fail, from              the same
-    work       group, concurrency, delay_ms, fail, reject   did PARTITION OFFSET VALUE, raised VALUE
+    produce    compression, buffer, timeout_ms, spread,     acked VALUE PARTITION OFFSET,
+               job_delay_ms, hooks                          failed VALUE REASON CLASS
+    subscribe  partition (or all), start, stop, delay_ms    got PARTITION OFFSET KEY VALUE HEADER
+    consume    group, id, start, from, delay_ms, fail,      the same, and assigned, revoked or lost with
+               concurrency, commit_each, block, streams,    STREAM PARTITION
+               hooks
+    work       group, concurrency, delay_ms, fail, reject,  did PARTITION OFFSET VALUE, raised VALUE
+               fail_always, max_deliveries, retry_delay_ms,
+               ordered, hooks
+    keyed                                                   one line for each line of input
+    create     partitions, retention_ms, retention_bytes, compact
+    defaults                                                default NAME VALUE
+    helper                                                  server ADDRESS, of the library's test server
 
-With `partition=all`, a subscription names none, which the library for Java does not allow.
+The end of the input stops a driver, which then prints `closed`, as a subscription does at its `stop`. After a
+fatal error, it prints `error REASON CLASS` and exits with status 1. The key `-` stands for no key. `start` is
+`earliest`, `new`, an offset or `time:NANOSECONDS`, and `stop` is `latest`, an offset or such a time.
 
 A producer reads lines `KEY VALUE [N]`. It repeats VALUE in the header `value`, and pads the value with a
-space and N bytes. The end of the input stops a driver, which then prints `closed`. After a fatal error, it
-prints `error REASON CLASS` and exits with status 1.
+space and N bytes.
+
+A member answers the lines `pause P` and `resume P` with `paused P` and `resumed P`. With `commit_each`, it
+commits each record, and prints `committed` or `uncommitted` with PARTITION OFFSET. With `block=P`, its
+handler prints `blocked P` before the first record of that partition, and waits for the line `unblock`. With
+`streams`, it prints `from STREAM PARTITION OFFSET VALUE` instead of `got`.
+
+    input of `keyed`                       output
+    append KEY any|none|OFFSET VALUE ...   appended OFFSET, conflict NEWEST_OFFSET, failed - REASON CLASS
+    latest KEY                             latest OFFSET VALUE, latest none
+    history KEY                            history VALUE ...
+
+With `hooks`, a driver prints `hook published|handled MESSAGES ok|error` and `hook retry`. A producer gives
+each message the header `traceparent` with `00-VALUE`, and a handler prints that of its first message as
+`trace HEADER`.
 """
 
 import subprocess
@@ -25,12 +48,23 @@ from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
 import client_builds
+import pytest
+from batch_calls import publish_batch
 from calls import read_all
 from waiting import until
 
 # Seconds after which a test gives up. It covers a failover, a library's own timeouts and a loaded machine.
 PATIENCE = 120
 KEYS = 13
+NO_KEY = "-"
+# For the tests of how the libraries in sdk/ are built.
+built_languages = pytest.mark.parametrize(
+    "language",
+    [
+        pytest.param(each, marks=pytest.mark.timeout(client_builds.BUILD_SECONDS))
+        for each in client_builds.LANGUAGES
+    ],
+)
 
 
 class Record(NamedTuple):
@@ -86,12 +120,22 @@ class Driver:
     def send(self, count=1, padding=0, key_prefix="key"):
         """Give a producer new messages, and return their values."""
         numbers = range(len(self.sent), len(self.sent) + count)
-        messages = {f"v{number}": f"{key_prefix}{number % KEYS}" for number in numbers}
+        keys = [NO_KEY] if key_prefix == NO_KEY else [f"{key_prefix}{number}" for number in range(KEYS)]
+        messages = {f"v{number}": keys[number % len(keys)] for number in numbers}
         self.sent |= messages
-        end = f" {padding}\n" if padding else "\n"
-        self._process.stdin.write("".join(f"{key} {value}{end}" for value, key in messages.items()))
-        self._process.stdin.flush()
+        end = f" {padding}" if padding else ""
+        self.tell(*(f"{key} {value}{end}" for value, key in messages.items()))
         return list(messages)
+
+    def tell(self, *lines):
+        self._process.stdin.write("".join(f"{line}\n" for line in lines))
+        self._process.stdin.flush()
+
+    def ask(self, line, verb):
+        """Give it a line, and wait for one more line of output that begins with a word."""
+        before = len(self.said(verb))
+        self.tell(line)
+        self.wait(lambda: len(self.said(verb)) > before)
 
     def said(self, verb):
         """Return the remaining words of the lines that begin with a word."""
@@ -144,26 +188,42 @@ class Drivers(ExitStack):
         return self.enter_context(Driver(command, log, mode, **self.common | arguments))
 
 
+def add(api, stream, *values, partition=0):
+    messages = [{"key": b"key", "value": each.encode()} for each in values]
+    assert len(publish_batch(api, stream, messages, partition=partition).offsets) == len(values)
+
+
+def values(driver):
+    return [each.value for each in driver.got()]
+
+
 def stored(api, stream, partitions=1):
     """Return the records of a stream, ordered by partition and offset."""
 
     def record(message):
         value, header = message.value.partition(b" ")[0], message.headers.get("value", b"-")
-        return Record(message.partition, message.offset, *map(bytes.decode, (message.key, value, header)))
+        key = message.key.decode() or NO_KEY
+        return Record(message.partition, message.offset, key, value.decode(), header.decode())
 
     return [record(each) for partition in range(partitions) for each in read_all(api, stream, partition)]
 
 
-def violations(producer, log, partitions=1):
+def violations(producer, log, partitions=1, spread=False):
     """Return how a log breaks a producer's promises: for each kind of violation, the first values."""
+
+    def is_misplaced(record):
+        if record.key == NO_KEY:
+            return record.partition != 0 and not spread
+        return record.partition != zlib.crc32(record.key.encode()) % partitions
+
     acked = {value: (int(partition), int(offset)) for value, partition, offset in producer.said("acked")}
     results = Counter(line[0] for verb in ("acked", "failed") for line in producer.said(verb))
     copies, by_value = Counter(each.value for each in log), {each.value: each for each in log}
     order, newest, reordered = {value: place for place, value in enumerate(producer.sent)}, {}, []
     for each in log:
-        if order.get(each.value, -1) < newest.get(each.key, -1):
+        if order.get(each.value, -1) < newest.get((each.partition, each.key), -1):
             reordered.append(each.value)
-        newest[each.key] = order.get(each.value, -1)
+        newest[each.partition, each.key] = order.get(each.value, -1)
     found = {
         "not answered once": [value for value in producer.sent if results[value] != 1],
         "lost": [value for value in acked if value not in copies],
@@ -175,8 +235,6 @@ def violations(producer, log, partitions=1):
             for each in log
             if (each.key, each.header) != (producer.sent.get(each.value), each.value)
         ],
-        "wrong partition": [
-            each.value for each in log if each.partition != zlib.crc32(each.key.encode()) % partitions
-        ],
+        "wrong partition": [each.value for each in log if is_misplaced(each)],
     }
     return {kind: values[:10] for kind, values in found.items() if values}

@@ -13,7 +13,7 @@ from deploy_tools import program
 from harness import freeze
 from ports import free_port
 from proxies import HAPROXY, NGINX, documented, fix_ports, running
-from sdk_pipelines import Pipeline, Relays, Together, partition_led_by, wait_in_sync
+from sdk_pipelines import FullPipeline, Pipeline, Relays, Together, partition_led_by, wait_in_sync
 from servers import SLOW_FAILOVER, Servers
 
 
@@ -26,7 +26,7 @@ def _servers(tmp_path_factory):
 
 
 @contextmanager
-def pipelines(languages, servers, directory, addresses, member_delay_ms=0):
+def pipelines(languages, servers, directory, addresses, member_delay_ms=0, kind=Pipeline):
     """Start the drivers. Each subscription reads a partition that the first server leads, if there is one."""
 
     def begin(pipeline):
@@ -34,9 +34,10 @@ def pipelines(languages, servers, directory, addresses, member_delay_ms=0):
 
     wait_in_sync(servers)
     api, listed = servers.any_api(), ",".join(addresses)
-    with Together(languages, lambda each: Pipeline(each, directory, api, 3, servers=listed)) as together:
+    with Together(languages, lambda each: kind(each, directory, api, 3, servers=listed)) as together:
         together.each(begin)
         together.each(Pipeline.catch_up)
+        together.each(kind.prepare)
         wait_in_sync(servers)
         yield together
 
@@ -69,23 +70,23 @@ def frozen(server):
         os.kill(server.pid, signal.SIGCONT)
 
 
-def run_through(fault, together, servers, relays):
+def run_through(fault, together, servers, relays, kind=Pipeline):
     """The first server has all calls. It fails with messages in flight, and returns after the drivers end."""
     relays.open_all()
-    together.each(Pipeline.send, 1000)
+    together.each(kind.send, 1000)
     with fault(servers[0]), servers.client(servers[1]) as api:
-        together.each(Pipeline.send)
-        together.each(Pipeline.catch_up)
-        together.each(Pipeline.send)
-        together.each(Pipeline.finish, api)
+        together.each(kind.send)
+        together.each(kind.catch_up)
+        together.each(kind.send)
+        together.each(kind.finish, api)
     return together
 
 
 def with_several_addresses(fault, languages, servers, directory):
     with Relays(servers.all) as relays:
         relays.routes = {servers[0]: servers[0]}
-        with pipelines(languages, servers, directory, relays.addresses[::-1]) as together:
-            return run_through(fault, together, servers, relays)
+        with pipelines(languages, servers, directory, relays.addresses[::-1], kind=FullPipeline) as together:
+            return run_through(fault, together, servers, relays, FullPipeline)
 
 
 def behind_a_proxy(kind, fault, languages, servers, directory):

@@ -6,9 +6,11 @@ import client_builds
 import pytest
 from calls import read_all
 from harness import Server
+from sdk_drivers import built_languages
 from servers import metadata
 
 
+@built_languages
 def test_linters_and_unit_tests_pass(language):
     client_builds.check_library(language)
 
@@ -19,6 +21,7 @@ def test_committed_stubs_match_the_proto_files(language, tmp_path):
     assert client_builds.regenerated_stubs(language, tmp_path) == [], f"run sdk/{language}/generate.sh"
 
 
+@built_languages
 def test_program_of_the_readme_runs_as_printed_in_an_empty_project(language, tmp_path):
     project, commands = client_builds.readme_project(language)
     assert "127.0.0.1:9292" in commands

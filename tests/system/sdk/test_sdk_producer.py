@@ -7,7 +7,7 @@ import client_builds
 import pytest
 from calls import create, partition_metadata
 from harness import Server
-from sdk_drivers import Drivers, stored, violations
+from sdk_drivers import Drivers, built_languages, stored, violations
 from sdk_pipelines import CLIENT
 
 PADDING = 2000  # more than all the pings and window updates of a test
@@ -51,7 +51,7 @@ def test_compression_shrinks_the_requests(drivers, api, server, relay):
 
 
 def test_full_buffer_blocks_the_caller(drivers, api, server, relay):
-    """No answer arrives, so only the delivery timeout makes room. An unbounded producer takes everything."""
+    """Without answers, only the delivery timeout makes room. An unbounded producer takes everything."""
 
     def write():
         with suppress(BrokenPipeError):
@@ -60,11 +60,13 @@ def test_full_buffer_blocks_the_caller(drivers, api, server, relay):
 
     def has_made_room():
         assert len(producer.sent) - producer.answered() < 1500  # Node's line reader keeps up to 1,024 lines
-        return producer.failed()
+        return producer.answered() > 1
 
-    relay.cut(server.server_id, CLIENT)
     arguments = {"servers": relay.addresses[0], "buffer": 200_000, "timeout_ms": 2000}
     producer = drivers.start("produce", stream=create(api), **arguments)
+    producer.send()  # a Python client needs an answer to start
+    producer.wait_answered()
+    relay.swallow(server.server_id, CLIENT)
     writer = threading.Thread(target=write)
     writer.start()
     try:
@@ -125,6 +127,7 @@ def test_message_is_stored_once_after_the_loss_of_its(what, lose):
     assert lose(what) == {}
 
 
+@built_languages
 def test_planted_bugs_are_found(language, lose):
     found = {}
     for name, built in client_builds.planted_libraries(language).items():

@@ -6,34 +6,15 @@ from pathlib import Path
 
 import client_builds
 import pytest
-from batch_calls import publish_batch
 from calls import create, fresh, read_all
-from client_builds import BUILD_SECONDS
 from queue_calls import call, figures, wait_figures
-from sdk_drivers import Drivers, stored
+from sdk_drivers import Drivers, add, built_languages, stored, values
 from sdk_pipelines import CLIENT, Together
 from servers import until
-
-from liftbridge.client import sync
 
 GROUP = "g"
 # Longer than a job's default lease, and than the silence after which a library leaves a server.
 SLOW_HANDLER_MS = 22_000
-
-
-@pytest.fixture(name="client", scope="module")
-def _client(server):
-    with sync.connect(server.address) as client:
-        yield client
-
-
-def add(api, stream, *values, partition=0):
-    messages = [{"key": b"key", "value": each.encode()} for each in values]
-    assert len(publish_batch(api, stream, messages, partition=partition).offsets) == len(values)
-
-
-def values(driver):
-    return [each.value for each in driver.got()]
 
 
 def members(client, group):
@@ -68,8 +49,6 @@ def test_subscription_starts_at_an_offset_and_ends_when_its_stream_is_deleted(dr
     assert subscription.wait_exit() == (1, "error STREAM_DELETED permanent")
 
 
-@pytest.mark.timeout(BUILD_SECONDS)
-@pytest.mark.parametrize("language", ["go", "typescript"])  # that of Java always names its partition
 def test_subscription_without_a_partition_reads_all_of_them(drivers, api, client):
     stream = create(api, partitions=2)
     add(api, stream, "a0", partition=0)
@@ -117,6 +96,7 @@ def test_subscription_reports_a_paused_partition_wherever_it_starts(drivers, api
     assert [each.wait_exit() for each in started] == [(1, "error PARTITION_PAUSED permanent")] * 3
 
 
+@built_languages
 def test_compressed_responses_can_be_read(language, api, server, relay):
     """Java and TypeScript use plain stubs for this, as docs/guides/other-languages.md describes."""
     stream = create(api)

@@ -8,6 +8,7 @@ import time
 import grpc
 import pytest
 from calls import TIMEOUT, create
+from client_builds import BUILD_SECONDS
 from cryptography.hazmat.primitives import serialization
 from harness import Server
 from sdk_drivers import Drivers, stored, violations
@@ -15,6 +16,8 @@ from sdk_pipelines import Pipeline, Together
 from secured import MODEL, Files
 from waiting import until
 
+from liftbridge.admin.setup.authority import CertificateAuthority
+from liftbridge.admin.token_updates import change_token_file
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import token_file
 
@@ -27,7 +30,7 @@ def _files(tmp_path_factory):
     files = Files(tmp_path_factory.mktemp("secured"))
     files.put("model.conf", MODEL.replace("r.obj == p.obj", "keyMatch(r.obj, p.obj)"))
     files.write_policy(*(f"p, joe, *, {action}" for action in ACTIONS + GROUP_ACTIONS))
-    for name in ("first", "second"):
+    for name in ("first", "second", "third"):
         files.put(f"{name}.token", files.add_token("joe"))
     return files
 
@@ -70,6 +73,28 @@ def test_client_certificate_decides_the_permissions(drivers, files, api, tls):
     assert stranger.wait_exit() == (1, "error PERMISSION_DENIED permanent")
 
 
+@pytest.fixture(name="initialized", scope="module")
+def _initialized(tmp_path_factory):
+    """A server with a certificate as `cluster init` issues it, and the file of its CA."""
+    directory, authority = tmp_path_factory.mktemp("initialized"), CertificateAuthority.create()
+    (directory / "ca.pem").write_text(authority.root_pem)
+    (directory / "server.pem").write_text(authority.issue("logs-1", ["127.0.0.1"]))
+    config = {"base.dir": ".", "tls.cert": "server.pem", "tls.key": "server.pem"}
+    with Server(directory, config) as running:
+        yield running, directory / "ca.pem"
+
+
+def test_library_accepts_the_certificates_of_cluster_init(drivers, initialized):
+    server, ca = initialized
+    api = server.api(grpc.ssl_channel_credentials(ca.read_bytes()))
+    drivers.common |= {"servers": server.address, "ca": ca, "stream": create(api)}
+    producer = drivers.start("produce")
+    producer.send(10)
+    producer.close()
+    assert not producer.failed()
+    assert violations(producer, stored(api, drivers.common["stream"])) == {}
+
+
 def expire(files, server, token):
     """Let a token expire now. A date chosen in advance could pass before a slow driver has started."""
 
@@ -86,7 +111,7 @@ def expire(files, server, token):
         return False
 
     api = server.api(files.anybody())
-    token_file.change(files.tokens, lambda entries: tuple(map(shorten, entries)))
+    change_token_file(files.tokens, lambda entries: tuple(map(shorten, entries)))
     os.kill(server.pid, signal.SIGHUP)
     until(is_refused)
 
@@ -130,3 +155,22 @@ def _after_wrong_token(languages, files, api, tls, tmp_path_factory):
 
 def test_token_that_stays_wrong_is_reported(language, after_wrong_token):
     after_wrong_token.report(language)
+
+
+@pytest.mark.timeout(BUILD_SECONDS)
+@pytest.mark.parametrize("credentials", ["token file", "certificate"])
+def test_library_takes_its_settings_from_the_environment(drivers, files, api, tls, credentials, monkeypatch):
+    variables = {"server": f"{tls['servers']}, {tls['servers']}", "tls_ca": tls["ca"]}
+    if credentials == "certificate":
+        variables |= {f"tls_{name}": file for name, file in certificate(files, "joe").items()}
+    else:
+        variables["token_file"] = files.directory / "private.token"
+        variables["token_file"].write_text((files.directory / "third.token").read_text() + "\n")
+        variables["token_file"].chmod(0o600)
+    for name, value in variables.items():
+        monkeypatch.setenv(f"LIFTBRIDGE_CLIENT_{name.upper()}", str(value))
+    producer = drivers.start("produce", servers="", stream=(stream := create(api)))
+    producer.send(10)
+    producer.close()
+    assert not producer.failed()
+    assert violations(producer, stored(api, stream)) == {}

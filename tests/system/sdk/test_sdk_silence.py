@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 from calls import create
-from sdk_drivers import PATIENCE, Drivers, stored, violations
+from sdk_drivers import PATIENCE, Drivers, built_languages, stored, violations
 from sdk_pipelines import CLIENT, Relays, Together
 
 from liftbridge.proto import api_pb2
@@ -112,6 +112,7 @@ def _after_silence(languages, server, api, tmp_path_factory):
     return together
 
 
+@built_languages  # Python asks for metadata first, and tests/client/connections has its silent servers
 def test_producer_resends_small_requests_and_a_member_survives_only_its_own_late_join(
     language, after_silence
 ):

@@ -19,6 +19,7 @@ import {
   type ServiceError,
   type UntypedServiceImplementation,
 } from "@grpc/grpc-js";
+import { setEntry } from "../values.js";
 
 export const protobufPackage = "proto";
 
@@ -280,6 +281,7 @@ export interface PublishRequest {
 export enum PublishRequest_Partitioning {
   PARTITION_ZERO = 0,
   PARTITION_BY_KEY = -2,
+  PARTITION_SPREAD = -3,
   UNRECOGNIZED = -1,
 }
 
@@ -588,6 +590,21 @@ export interface ConsumeRequest {
   open: ConsumeOpen | undefined;
   commit: bigint;
   starts: PartitionStart[];
+  positions: PartitionStart[];
+  pause: PartitionName[];
+  resume: PartitionName[];
+  confirm: boolean;
+  notices: bigint[];
+  clock: number;
+  credit: bigint;
+  reads: PartitionRead[];
+  released: PartitionName[];
+  cause: string;
+}
+
+export interface PartitionName {
+  stream: string;
+  partition: number;
 }
 
 export interface ConsumeOpen {
@@ -601,11 +618,36 @@ export interface ConsumeOpen {
   keys: Buffer[];
   headers: { [key: string]: Buffer };
   headerNames: string[];
+  concurrency: number;
+  session: ConsumeSession | undefined;
 }
 
 export interface ConsumeOpen_HeadersEntry {
   key: string;
   value: Buffer;
+}
+
+export interface ConsumeSession {
+  instance: string;
+  replace: boolean;
+  resume: boolean;
+  held: PartitionRead[];
+  epoch: bigint;
+  leaseEnd: number;
+}
+
+export interface PartitionRead {
+  stream: string;
+  partition: number;
+  id: bigint;
+  after: bigint;
+  ownStart: boolean;
+  stopPosition: StopPosition;
+  stopOffset: bigint;
+  created: bigint;
+  stored: bigint;
+  readerState: string;
+  revoked: boolean;
 }
 
 export interface PartitionStart {
@@ -624,7 +666,18 @@ export interface ConsumeResponse {
   uncoveredSince: bigint;
   uncoveredUntil: bigint;
   cause: string;
+  lost: PartitionName[];
+  version: number;
   records: Record[];
+  offset: bigint;
+  created: bigint;
+  readerState: string;
+  deletionsRemoved: boolean;
+  leaseEnd: number;
+  consumerTimeout: number;
+  assignment: FetchConsumerGroupAssignmentsResponse | undefined;
+  code: number;
+  text: string;
 }
 
 export enum ConsumeResponse_Kind {
@@ -634,6 +687,15 @@ export enum ConsumeResponse_Kind {
   GAP = 3,
   HEARTBEAT = 4,
   UNCOVERED = 5,
+  PAUSED = 6,
+  STORED = 7,
+  MEMBERSHIP = 20,
+  LOST = 21,
+  SUBSCRIBED = 22,
+  SKIPPED = 23,
+  FINISHED = 24,
+  FAILED = 25,
+  RETRYING = 26,
   UNRECOGNIZED = -1,
 }
 
@@ -2119,7 +2181,7 @@ export const SubscribeRequest: MessageFns<SubscribeRequest> = {
 
             const entry1003 = SubscribeRequest_HeadersEntry.decode(reader, reader.uint32());
             if (entry1003.value !== undefined) {
-              message.headers[entry1003.key] = entry1003.value;
+              setEntry(message.headers, entry1003.key, entry1003.value);
             }
             continue;
           }
@@ -2223,7 +2285,7 @@ export const SubscribeRequest: MessageFns<SubscribeRequest> = {
     message.headers = (globalThis.Object.entries(object.headers ?? {}) as [string, Buffer][]).reduce(
       (acc: { [key: string]: Buffer }, [key, value]: [string, Buffer]) => {
         if (value !== undefined) {
-          acc[key] = value;
+          setEntry(acc, key, value);
         }
         return acc;
       },
@@ -2830,7 +2892,7 @@ export const StreamMetadata: MessageFns<StreamMetadata> = {
 
             const entry4 = StreamMetadata_PartitionsEntry.decode(reader, reader.uint32());
             if (entry4.value !== undefined) {
-              message.partitions[entry4.key] = entry4.value;
+              setEntry(message.partitions, entry4.key, entry4.value);
             }
             continue;
           }
@@ -3508,7 +3570,7 @@ export const PublishRequest: MessageFns<PublishRequest> = {
 
             const entry5 = PublishRequest_HeadersEntry.decode(reader, reader.uint32());
             if (entry5.value !== undefined) {
-              message.headers[entry5.key] = entry5.value;
+              setEntry(message.headers, entry5.key, entry5.value);
             }
             continue;
           }
@@ -3600,7 +3662,7 @@ export const PublishRequest: MessageFns<PublishRequest> = {
     message.headers = (globalThis.Object.entries(object.headers ?? {}) as [string, Buffer][]).reduce(
       (acc: { [key: string]: Buffer }, [key, value]: [string, Buffer]) => {
         if (value !== undefined) {
-          acc[key] = value;
+          setEntry(acc, key, value);
         }
         return acc;
       },
@@ -4254,7 +4316,7 @@ export const BatchMessage: MessageFns<BatchMessage> = {
 
             const entry5 = BatchMessage_HeadersEntry.decode(reader, reader.uint32());
             if (entry5.value !== undefined) {
-              message.headers[entry5.key] = entry5.value;
+              setEntry(message.headers, entry5.key, entry5.value);
             }
             continue;
           }
@@ -4296,7 +4358,7 @@ export const BatchMessage: MessageFns<BatchMessage> = {
     message.headers = (globalThis.Object.entries(object.headers ?? {}) as [string, Buffer][]).reduce(
       (acc: { [key: string]: Buffer }, [key, value]: [string, Buffer]) => {
         if (value !== undefined) {
-          acc[key] = value;
+          setEntry(acc, key, value);
         }
         return acc;
       },
@@ -4892,7 +4954,7 @@ export const Event: MessageFns<Event> = {
 
             const entry9 = Event_HeadersEntry.decode(reader, reader.uint32());
             if (entry9.value !== undefined) {
-              message.headers[entry9.key] = entry9.value;
+              setEntry(message.headers, entry9.key, entry9.value);
             }
             continue;
           }
@@ -4917,7 +4979,7 @@ export const Event: MessageFns<Event> = {
     message.headers = (globalThis.Object.entries(object.headers ?? {}) as [string, Buffer][]).reduce(
       (acc: { [key: string]: Buffer }, [key, value]: [string, Buffer]) => {
         if (value !== undefined) {
-          acc[key] = value;
+          setEntry(acc, key, value);
         }
         return acc;
       },
@@ -5317,7 +5379,7 @@ export const PublishToSubjectRequest: MessageFns<PublishToSubjectRequest> = {
 
             const entry4 = PublishToSubjectRequest_HeadersEntry.decode(reader, reader.uint32());
             if (entry4.value !== undefined) {
-              message.headers[entry4.key] = entry4.value;
+              setEntry(message.headers, entry4.key, entry4.value);
             }
             continue;
           }
@@ -5368,7 +5430,7 @@ export const PublishToSubjectRequest: MessageFns<PublishToSubjectRequest> = {
     message.headers = (globalThis.Object.entries(object.headers ?? {}) as [string, Buffer][]).reduce(
       (acc: { [key: string]: Buffer }, [key, value]: [string, Buffer]) => {
         if (value !== undefined) {
-          acc[key] = value;
+          setEntry(acc, key, value);
         }
         return acc;
       },
@@ -5703,7 +5765,7 @@ export const Message: MessageFns<Message> = {
 
             const entry9 = Message_HeadersEntry.decode(reader, reader.uint32());
             if (entry9.value !== undefined) {
-              message.headers[entry9.key] = entry9.value;
+              setEntry(message.headers, entry9.key, entry9.value);
             }
             continue;
           }
@@ -5839,7 +5901,7 @@ export const Message: MessageFns<Message> = {
     message.headers = (globalThis.Object.entries(object.headers ?? {}) as [string, Buffer][]).reduce(
       (acc: { [key: string]: Buffer }, [key, value]: [string, Buffer]) => {
         if (value !== undefined) {
-          acc[key] = value;
+          setEntry(acc, key, value);
         }
         return acc;
       },
@@ -6157,7 +6219,7 @@ export const Record: MessageFns<Record> = {
 
             const entry9 = Record_HeadersEntry.decode(reader, reader.uint32());
             if (entry9.value !== undefined) {
-              message.headers[entry9.key] = entry9.value;
+              setEntry(message.headers, entry9.key, entry9.value);
             }
             continue;
           }
@@ -6195,7 +6257,7 @@ export const Record: MessageFns<Record> = {
     message.headers = (globalThis.Object.entries(object.headers ?? {}) as [string, Buffer][]).reduce(
       (acc: { [key: string]: Buffer }, [key, value]: [string, Buffer]) => {
         if (value !== undefined) {
-          acc[key] = value;
+          setEntry(acc, key, value);
         }
         return acc;
       },
@@ -7599,7 +7661,21 @@ export const FetchConsumerGroupAssignmentsResponse: MessageFns<FetchConsumerGrou
 };
 
 function createBaseConsumeRequest(): ConsumeRequest {
-  return { open: undefined, commit: 0n, starts: [] };
+  return {
+    open: undefined,
+    commit: 0n,
+    starts: [],
+    positions: [],
+    pause: [],
+    resume: [],
+    confirm: false,
+    notices: [],
+    clock: 0,
+    credit: 0n,
+    reads: [],
+    released: [],
+    cause: "",
+  };
 }
 
 export const ConsumeRequest: MessageFns<ConsumeRequest> = {
@@ -7615,6 +7691,42 @@ export const ConsumeRequest: MessageFns<ConsumeRequest> = {
     }
     for (const v of message.starts) {
       PartitionStart.encode(v!, writer.uint32(26).fork()).join();
+    }
+    for (const v of message.positions) {
+      PartitionStart.encode(v!, writer.uint32(34).fork()).join();
+    }
+    for (const v of message.pause) {
+      PartitionName.encode(v!, writer.uint32(42).fork()).join();
+    }
+    for (const v of message.resume) {
+      PartitionName.encode(v!, writer.uint32(50).fork()).join();
+    }
+    if (message.confirm !== false) {
+      writer.uint32(56).bool(message.confirm);
+    }
+    for (const v of message.notices) {
+      if (BigInt.asUintN(64, v!) !== v!) {
+        throw new globalThis.Error("value provided for field v! of type uint64 too large");
+      }
+      writer.uint32(64).uint64(v!);
+    }
+    if (message.clock !== 0) {
+      writer.uint32(161).double(message.clock);
+    }
+    if (message.credit !== 0n) {
+      if (BigInt.asUintN(64, message.credit) !== message.credit) {
+        throw new globalThis.Error("value provided for field message.credit of type uint64 too large");
+      }
+      writer.uint32(168).uint64(message.credit);
+    }
+    for (const v of message.reads) {
+      PartitionRead.encode(v!, writer.uint32(178).fork()).join();
+    }
+    for (const v of message.released) {
+      PartitionName.encode(v!, writer.uint32(186).fork()).join();
+    }
+    if (message.cause !== "") {
+      writer.uint32(194).string(message.cause);
     }
     return writer;
   },
@@ -7656,6 +7768,96 @@ export const ConsumeRequest: MessageFns<ConsumeRequest> = {
             message.starts.push(PartitionStart.decode(reader, reader.uint32()));
             continue;
           }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.positions.push(PartitionStart.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.pause.push(PartitionName.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 6: {
+            if (tag !== 50) {
+              break;
+            }
+
+            message.resume.push(PartitionName.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.confirm = reader.bool();
+            continue;
+          }
+          case 8: {
+            if (tag === 64) {
+              message.notices.push(reader.uint64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 66) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.notices.push(reader.uint64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 20: {
+            if (tag !== 161) {
+              break;
+            }
+
+            message.clock = reader.double();
+            continue;
+          }
+          case 21: {
+            if (tag !== 168) {
+              break;
+            }
+
+            message.credit = reader.uint64() as bigint;
+            continue;
+          }
+          case 22: {
+            if (tag !== 178) {
+              break;
+            }
+
+            message.reads.push(PartitionRead.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 23: {
+            if (tag !== 186) {
+              break;
+            }
+
+            message.released.push(PartitionName.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 24: {
+            if (tag !== 194) {
+              break;
+            }
+
+            message.cause = reader.string();
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -7678,6 +7880,83 @@ export const ConsumeRequest: MessageFns<ConsumeRequest> = {
       : undefined;
     message.commit = (object.commit !== undefined && object.commit !== null) ? BigInt(object.commit) : 0n;
     message.starts = object.starts?.map((e) => PartitionStart.fromPartial(e)) || [];
+    message.positions = object.positions?.map((e) => PartitionStart.fromPartial(e)) || [];
+    message.pause = object.pause?.map((e) => PartitionName.fromPartial(e)) || [];
+    message.resume = object.resume?.map((e) => PartitionName.fromPartial(e)) || [];
+    message.confirm = object.confirm ?? false;
+    message.notices = object.notices?.map((e) => BigInt(e)) || [];
+    message.clock = object.clock ?? 0;
+    message.credit = (object.credit !== undefined && object.credit !== null) ? BigInt(object.credit) : 0n;
+    message.reads = object.reads?.map((e) => PartitionRead.fromPartial(e)) || [];
+    message.released = object.released?.map((e) => PartitionName.fromPartial(e)) || [];
+    message.cause = object.cause ?? "";
+    return message;
+  },
+};
+
+function createBasePartitionName(): PartitionName {
+  return { stream: "", partition: 0 };
+}
+
+export const PartitionName: MessageFns<PartitionName> = {
+  encode(message: PartitionName, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.stream !== "") {
+      writer.uint32(10).string(message.stream);
+    }
+    if (message.partition !== 0) {
+      writer.uint32(16).int32(message.partition);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): PartitionName {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBasePartitionName();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.stream = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.partition = reader.int32();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<PartitionName>): PartitionName {
+    return PartitionName.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<PartitionName>): PartitionName {
+    const message = createBasePartitionName();
+    message.stream = object.stream ?? "";
+    message.partition = object.partition ?? 0;
     return message;
   },
 };
@@ -7694,6 +7973,8 @@ function createBaseConsumeOpen(): ConsumeOpen {
     keys: [],
     headers: {},
     headerNames: [],
+    concurrency: 0,
+    session: undefined,
   };
 }
 
@@ -7728,6 +8009,12 @@ export const ConsumeOpen: MessageFns<ConsumeOpen> = {
     });
     for (const v of message.headerNames) {
       writer.uint32(82).string(v!);
+    }
+    if (message.concurrency !== 0) {
+      writer.uint32(88).uint32(message.concurrency);
+    }
+    if (message.session !== undefined) {
+      ConsumeSession.encode(message.session, writer.uint32(162).fork()).join();
     }
     return writer;
   },
@@ -7816,7 +8103,7 @@ export const ConsumeOpen: MessageFns<ConsumeOpen> = {
 
             const entry9 = ConsumeOpen_HeadersEntry.decode(reader, reader.uint32());
             if (entry9.value !== undefined) {
-              message.headers[entry9.key] = entry9.value;
+              setEntry(message.headers, entry9.key, entry9.value);
             }
             continue;
           }
@@ -7826,6 +8113,22 @@ export const ConsumeOpen: MessageFns<ConsumeOpen> = {
             }
 
             message.headerNames.push(reader.string());
+            continue;
+          }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.concurrency = reader.uint32();
+            continue;
+          }
+          case 20: {
+            if (tag !== 162) {
+              break;
+            }
+
+            message.session = ConsumeSession.decode(reader, reader.uint32());
             continue;
           }
         }
@@ -7858,13 +8161,17 @@ export const ConsumeOpen: MessageFns<ConsumeOpen> = {
     message.headers = (globalThis.Object.entries(object.headers ?? {}) as [string, Buffer][]).reduce(
       (acc: { [key: string]: Buffer }, [key, value]: [string, Buffer]) => {
         if (value !== undefined) {
-          acc[key] = value;
+          setEntry(acc, key, value);
         }
         return acc;
       },
       {},
     );
     message.headerNames = object.headerNames?.map((e) => e) || [];
+    message.concurrency = object.concurrency ?? 0;
+    message.session = (object.session !== undefined && object.session !== null)
+      ? ConsumeSession.fromPartial(object.session)
+      : undefined;
     return message;
   },
 };
@@ -7932,6 +8239,328 @@ export const ConsumeOpen_HeadersEntry: MessageFns<ConsumeOpen_HeadersEntry> = {
     const message = createBaseConsumeOpen_HeadersEntry();
     message.key = object.key ?? "";
     message.value = object.value ?? Buffer.alloc(0);
+    return message;
+  },
+};
+
+function createBaseConsumeSession(): ConsumeSession {
+  return { instance: "", replace: false, resume: false, held: [], epoch: 0n, leaseEnd: 0 };
+}
+
+export const ConsumeSession: MessageFns<ConsumeSession> = {
+  encode(message: ConsumeSession, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.instance !== "") {
+      writer.uint32(10).string(message.instance);
+    }
+    if (message.replace !== false) {
+      writer.uint32(16).bool(message.replace);
+    }
+    if (message.resume !== false) {
+      writer.uint32(24).bool(message.resume);
+    }
+    for (const v of message.held) {
+      PartitionRead.encode(v!, writer.uint32(34).fork()).join();
+    }
+    if (message.epoch !== 0n) {
+      if (BigInt.asUintN(64, message.epoch) !== message.epoch) {
+        throw new globalThis.Error("value provided for field message.epoch of type uint64 too large");
+      }
+      writer.uint32(40).uint64(message.epoch);
+    }
+    if (message.leaseEnd !== 0) {
+      writer.uint32(49).double(message.leaseEnd);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): ConsumeSession {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseConsumeSession();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.instance = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.replace = reader.bool();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.resume = reader.bool();
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.held.push(PartitionRead.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.epoch = reader.uint64() as bigint;
+            continue;
+          }
+          case 6: {
+            if (tag !== 49) {
+              break;
+            }
+
+            message.leaseEnd = reader.double();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<ConsumeSession>): ConsumeSession {
+    return ConsumeSession.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<ConsumeSession>): ConsumeSession {
+    const message = createBaseConsumeSession();
+    message.instance = object.instance ?? "";
+    message.replace = object.replace ?? false;
+    message.resume = object.resume ?? false;
+    message.held = object.held?.map((e) => PartitionRead.fromPartial(e)) || [];
+    message.epoch = (object.epoch !== undefined && object.epoch !== null) ? BigInt(object.epoch) : 0n;
+    message.leaseEnd = object.leaseEnd ?? 0;
+    return message;
+  },
+};
+
+function createBasePartitionRead(): PartitionRead {
+  return {
+    stream: "",
+    partition: 0,
+    id: 0n,
+    after: 0n,
+    ownStart: false,
+    stopPosition: 0,
+    stopOffset: 0n,
+    created: 0n,
+    stored: 0n,
+    readerState: "",
+    revoked: false,
+  };
+}
+
+export const PartitionRead: MessageFns<PartitionRead> = {
+  encode(message: PartitionRead, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.stream !== "") {
+      writer.uint32(10).string(message.stream);
+    }
+    if (message.partition !== 0) {
+      writer.uint32(16).int32(message.partition);
+    }
+    if (message.id !== 0n) {
+      if (BigInt.asUintN(64, message.id) !== message.id) {
+        throw new globalThis.Error("value provided for field message.id of type uint64 too large");
+      }
+      writer.uint32(24).uint64(message.id);
+    }
+    if (message.after !== 0n) {
+      if (BigInt.asIntN(64, message.after) !== message.after) {
+        throw new globalThis.Error("value provided for field message.after of type int64 too large");
+      }
+      writer.uint32(32).int64(message.after);
+    }
+    if (message.ownStart !== false) {
+      writer.uint32(40).bool(message.ownStart);
+    }
+    if (message.stopPosition !== 0) {
+      writer.uint32(48).int32(message.stopPosition);
+    }
+    if (message.stopOffset !== 0n) {
+      if (BigInt.asIntN(64, message.stopOffset) !== message.stopOffset) {
+        throw new globalThis.Error("value provided for field message.stopOffset of type int64 too large");
+      }
+      writer.uint32(56).int64(message.stopOffset);
+    }
+    if (message.created !== 0n) {
+      if (BigInt.asIntN(64, message.created) !== message.created) {
+        throw new globalThis.Error("value provided for field message.created of type int64 too large");
+      }
+      writer.uint32(64).int64(message.created);
+    }
+    if (message.stored !== 0n) {
+      if (BigInt.asIntN(64, message.stored) !== message.stored) {
+        throw new globalThis.Error("value provided for field message.stored of type int64 too large");
+      }
+      writer.uint32(72).int64(message.stored);
+    }
+    if (message.readerState !== "") {
+      writer.uint32(82).string(message.readerState);
+    }
+    if (message.revoked !== false) {
+      writer.uint32(88).bool(message.revoked);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): PartitionRead {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBasePartitionRead();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.stream = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.partition = reader.int32();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.id = reader.uint64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.after = reader.int64() as bigint;
+            continue;
+          }
+          case 5: {
+            if (tag !== 40) {
+              break;
+            }
+
+            message.ownStart = reader.bool();
+            continue;
+          }
+          case 6: {
+            if (tag !== 48) {
+              break;
+            }
+
+            message.stopPosition = reader.int32() as any;
+            continue;
+          }
+          case 7: {
+            if (tag !== 56) {
+              break;
+            }
+
+            message.stopOffset = reader.int64() as bigint;
+            continue;
+          }
+          case 8: {
+            if (tag !== 64) {
+              break;
+            }
+
+            message.created = reader.int64() as bigint;
+            continue;
+          }
+          case 9: {
+            if (tag !== 72) {
+              break;
+            }
+
+            message.stored = reader.int64() as bigint;
+            continue;
+          }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.readerState = reader.string();
+            continue;
+          }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.revoked = reader.bool();
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<PartitionRead>): PartitionRead {
+    return PartitionRead.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<PartitionRead>): PartitionRead {
+    const message = createBasePartitionRead();
+    message.stream = object.stream ?? "";
+    message.partition = object.partition ?? 0;
+    message.id = (object.id !== undefined && object.id !== null) ? BigInt(object.id) : 0n;
+    message.after = (object.after !== undefined && object.after !== null) ? BigInt(object.after) : 0n;
+    message.ownStart = object.ownStart ?? false;
+    message.stopPosition = object.stopPosition ?? 0;
+    message.stopOffset = (object.stopOffset !== undefined && object.stopOffset !== null)
+      ? BigInt(object.stopOffset)
+      : 0n;
+    message.created = (object.created !== undefined && object.created !== null) ? BigInt(object.created) : 0n;
+    message.stored = (object.stored !== undefined && object.stored !== null) ? BigInt(object.stored) : 0n;
+    message.readerState = object.readerState ?? "";
+    message.revoked = object.revoked ?? false;
     return message;
   },
 };
@@ -8029,7 +8658,18 @@ function createBaseConsumeResponse(): ConsumeResponse {
     uncoveredSince: 0n,
     uncoveredUntil: 0n,
     cause: "",
+    lost: [],
+    version: 0,
     records: [],
+    offset: 0n,
+    created: 0n,
+    readerState: "",
+    deletionsRemoved: false,
+    leaseEnd: 0,
+    consumerTimeout: 0,
+    assignment: undefined,
+    code: 0,
+    text: "",
   };
 }
 
@@ -8077,8 +8717,47 @@ export const ConsumeResponse: MessageFns<ConsumeResponse> = {
     if (message.cause !== "") {
       writer.uint32(74).string(message.cause);
     }
+    for (const v of message.lost) {
+      PartitionName.encode(v!, writer.uint32(82).fork()).join();
+    }
+    if (message.version !== 0) {
+      writer.uint32(88).uint32(message.version);
+    }
     for (const v of message.records) {
       Record.encode(v!, writer.uint32(106).fork()).join();
+    }
+    if (message.offset !== 0n) {
+      if (BigInt.asIntN(64, message.offset) !== message.offset) {
+        throw new globalThis.Error("value provided for field message.offset of type int64 too large");
+      }
+      writer.uint32(160).int64(message.offset);
+    }
+    if (message.created !== 0n) {
+      if (BigInt.asIntN(64, message.created) !== message.created) {
+        throw new globalThis.Error("value provided for field message.created of type int64 too large");
+      }
+      writer.uint32(168).int64(message.created);
+    }
+    if (message.readerState !== "") {
+      writer.uint32(178).string(message.readerState);
+    }
+    if (message.deletionsRemoved !== false) {
+      writer.uint32(184).bool(message.deletionsRemoved);
+    }
+    if (message.leaseEnd !== 0) {
+      writer.uint32(193).double(message.leaseEnd);
+    }
+    if (message.consumerTimeout !== 0) {
+      writer.uint32(201).double(message.consumerTimeout);
+    }
+    if (message.assignment !== undefined) {
+      FetchConsumerGroupAssignmentsResponse.encode(message.assignment, writer.uint32(210).fork()).join();
+    }
+    if (message.code !== 0) {
+      writer.uint32(216).uint32(message.code);
+    }
+    if (message.text !== "") {
+      writer.uint32(226).string(message.text);
     }
     return writer;
   },
@@ -8168,12 +8847,100 @@ export const ConsumeResponse: MessageFns<ConsumeResponse> = {
             message.cause = reader.string();
             continue;
           }
+          case 10: {
+            if (tag !== 82) {
+              break;
+            }
+
+            message.lost.push(PartitionName.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 11: {
+            if (tag !== 88) {
+              break;
+            }
+
+            message.version = reader.uint32();
+            continue;
+          }
           case 13: {
             if (tag !== 106) {
               break;
             }
 
             message.records.push(Record.decode(reader, reader.uint32()));
+            continue;
+          }
+          case 20: {
+            if (tag !== 160) {
+              break;
+            }
+
+            message.offset = reader.int64() as bigint;
+            continue;
+          }
+          case 21: {
+            if (tag !== 168) {
+              break;
+            }
+
+            message.created = reader.int64() as bigint;
+            continue;
+          }
+          case 22: {
+            if (tag !== 178) {
+              break;
+            }
+
+            message.readerState = reader.string();
+            continue;
+          }
+          case 23: {
+            if (tag !== 184) {
+              break;
+            }
+
+            message.deletionsRemoved = reader.bool();
+            continue;
+          }
+          case 24: {
+            if (tag !== 193) {
+              break;
+            }
+
+            message.leaseEnd = reader.double();
+            continue;
+          }
+          case 25: {
+            if (tag !== 201) {
+              break;
+            }
+
+            message.consumerTimeout = reader.double();
+            continue;
+          }
+          case 26: {
+            if (tag !== 210) {
+              break;
+            }
+
+            message.assignment = FetchConsumerGroupAssignmentsResponse.decode(reader, reader.uint32());
+            continue;
+          }
+          case 27: {
+            if (tag !== 216) {
+              break;
+            }
+
+            message.code = reader.uint32();
+            continue;
+          }
+          case 28: {
+            if (tag !== 226) {
+              break;
+            }
+
+            message.text = reader.string();
             continue;
           }
         }
@@ -8206,7 +8973,20 @@ export const ConsumeResponse: MessageFns<ConsumeResponse> = {
       ? BigInt(object.uncoveredUntil)
       : 0n;
     message.cause = object.cause ?? "";
+    message.lost = object.lost?.map((e) => PartitionName.fromPartial(e)) || [];
+    message.version = object.version ?? 0;
     message.records = object.records?.map((e) => Record.fromPartial(e)) || [];
+    message.offset = (object.offset !== undefined && object.offset !== null) ? BigInt(object.offset) : 0n;
+    message.created = (object.created !== undefined && object.created !== null) ? BigInt(object.created) : 0n;
+    message.readerState = object.readerState ?? "";
+    message.deletionsRemoved = object.deletionsRemoved ?? false;
+    message.leaseEnd = object.leaseEnd ?? 0;
+    message.consumerTimeout = object.consumerTimeout ?? 0;
+    message.assignment = (object.assignment !== undefined && object.assignment !== null)
+      ? FetchConsumerGroupAssignmentsResponse.fromPartial(object.assignment)
+      : undefined;
+    message.code = object.code ?? 0;
+    message.text = object.text ?? "";
     return message;
   },
 };

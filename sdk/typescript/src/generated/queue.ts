@@ -17,6 +17,7 @@ import {
   type ServiceError,
   type UntypedServiceImplementation,
 } from "@grpc/grpc-js";
+import { setEntry } from "../values.js";
 
 export const protobufPackage = "liftbridge.queue";
 
@@ -1264,7 +1265,7 @@ export const Job: MessageFns<Job> = {
 
             const entry9 = Job_HeadersEntry.decode(reader, reader.uint32());
             if (entry9.value !== undefined) {
-              message.headers[entry9.key] = entry9.value;
+              setEntry(message.headers, entry9.key, entry9.value);
             }
             continue;
           }
@@ -1296,7 +1297,7 @@ export const Job: MessageFns<Job> = {
     message.headers = (globalThis.Object.entries(object.headers ?? {}) as [string, Buffer][]).reduce(
       (acc: { [key: string]: Buffer }, [key, value]: [string, Buffer]) => {
         if (value !== undefined) {
-          acc[key] = value;
+          setEntry(acc, key, value);
         }
         return acc;
       },

@@ -10,13 +10,15 @@ final class Backoff {
   private static final long MAX_DELAY_MS = 2_000;
   private static final int MAX_REFUSED_TOKENS = 10; // which takes about ten seconds
 
+  private final HookCaller hooks;
   private final String owner;
   private final Set<Reason> alsoRetried;
   private long delay = MIN_DELAY_MS;
   private long dueAt;
   private int refusedTokens;
 
-  Backoff(String owner, Reason... alsoRetried) {
+  Backoff(HookCaller hooks, String owner, Reason... alsoRetried) {
+    this.hooks = hooks;
     this.owner = owner;
     this.alsoRetried = Set.of(alsoRetried);
   }
@@ -37,6 +39,7 @@ final class Backoff {
     }
     Level level = delay == MIN_DELAY_MS || delay == MAX_DELAY_MS ? Level.WARNING : Level.DEBUG;
     Client.LOG.log(level, () -> owner + " retries after " + error.getMessage());
+    hooks.retrying(owner, error);
     dueAt = Signal.now() + ThreadLocalRandom.current().nextLong(delay / 2, delay);
     delay = Math.min(2 * delay, MAX_DELAY_MS);
     return true;

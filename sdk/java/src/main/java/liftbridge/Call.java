@@ -10,6 +10,7 @@ import io.grpc.Status;
 import java.util.Queue;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Consumer;
 
 /**
  * One gRPC call that never blocks, and that gives up a silent server. Its owner uses it from one
@@ -26,9 +27,7 @@ final class Call<Q, R> {
   private static final long CONNECT_MS = 4_000;
 
   final long openedAt = Signal.now();
-  private final Servers servers;
-  private final long turn;
-  private final ClientCall<Q, R> call;
+  private final Servers.RoutedCall<Q, R> call;
   private final Queue<R> responses = new ConcurrentLinkedQueue<>();
   private final AtomicReference<LiftbridgeException> end = new AtomicReference<>();
   private volatile Metadata headers = new Metadata();
@@ -38,20 +37,22 @@ final class Call<Q, R> {
   private boolean silent;
 
   Call(Servers servers, MethodDescriptor<Q, R> method, Signal signal) {
-    this(servers, method, CallOptions.DEFAULT, new Metadata(), Integer.MAX_VALUE, signal);
+    this(servers, method, CallOptions.DEFAULT, new Metadata(), Integer.MAX_VALUE, signal, null);
   }
 
-  /** Starts a call that holds at most {@code readAhead} responses which were not polled. */
+  /**
+   * Starts a call that holds at most {@code readAhead} responses which were not polled. If there is
+   * a {@code receiver}, it gets each response in a thread of gRPC instead.
+   */
   Call(
       Servers servers,
       MethodDescriptor<Q, R> method,
       CallOptions options,
       Metadata metadata,
       int readAhead,
-      Signal signal) {
-    this.servers = servers;
-    turn = servers.turn();
-    call = servers.newCall(turn, method, options.withStreamTracerFactory(new Progress()));
+      Signal signal,
+      Consumer<R> receiver) {
+    call = servers.newCall(method, options.withStreamTracerFactory(new Progress()));
     call.start(
         new ClientCall.Listener<>() {
           @Override
@@ -63,8 +64,13 @@ final class Call<Q, R> {
           public void onMessage(R response) {
             heardAt = Signal.now();
             answered = true;
-            responses.add(response);
-            signal.raise();
+            if (receiver == null) {
+              responses.add(response);
+              signal.raise();
+            } else {
+              receiver.accept(response);
+              call.request(1);
+            }
           }
 
           @Override
@@ -168,13 +174,13 @@ final class Call<Q, R> {
       return;
     }
     long silence = Signal.now() - heardAt;
-    var channel = servers.channel(turn);
+    var channel = call.channel();
     silent = silence > limitMs;
     if (silent
         || (silence > CONNECT_MS
             && !answered
             && channel.getState(false) == ConnectivityState.CONNECTING)) {
-      servers.leave(turn);
+      call.leaveServer();
       cancel(channel.authority() + " has not responded for " + silence + " ms");
     }
   }

@@ -6,9 +6,10 @@ import java.util.Optional;
 import liftbridge.proto.PublishAsyncError;
 
 /** A failed call or a refused message. Decide by its reason or class, and never by its text. */
-public final class LiftbridgeException extends RuntimeException {
+public sealed class LiftbridgeException extends RuntimeException permits ConflictException {
   private static final long serialVersionUID = 1;
   private static final Metadata.Key<String> REASON = Call.key("liftbridge-reason");
+  private static final Metadata.Key<String> NEWEST_OFFSET = Call.key("liftbridge-newest-offset");
 
   private final String reason;
   private final ErrorClass errorClass;
@@ -52,6 +53,9 @@ public final class LiftbridgeException extends RuntimeException {
     if (reason == null) {
       // The error comes from the network or a proxy, whose codes say nothing about the request.
       return new LiftbridgeException(code, ErrorClass.RECONNECT, description, status.getCause());
+    }
+    if (reason.equals(Reason.KEY_CONFLICT.name()) && trailers.containsKey(NEWEST_OFFSET)) {
+      return new ConflictException(description, Long.parseLong(trailers.get(NEWEST_OFFSET)));
     }
     return new LiftbridgeException(reason, classOf(reason, code), description, status.getCause());
   }

@@ -31,6 +31,10 @@ import liftbridge.proto.PublishRequest.Partitioning;
  * what they have stored.
  */
 public final class Producer extends Task {
+  static final boolean DEFAULT_COMPRESSION = false;
+  static final boolean DEFAULT_SPREAD = false;
+  static final long DEFAULT_BUFFER_BYTES = 32 << 20;
+  static final Duration DEFAULT_DELIVERY_TIMEOUT = Duration.ofMinutes(2);
   private static final int MAX_BATCH_BYTES = 512 << 10;
   private static final int MAX_BATCH_MESSAGES = 10_000;
   private static final int MAX_SMALL_BATCHES = 4; // with more in flight, only full ones are sent
@@ -42,7 +46,7 @@ public final class Producer extends Task {
       BatchMessage message, int size, long number, long deadline, CompletableFuture<Ack> result) {}
 
   /** Messages with consecutive numbers. */
-  private record Batch(List<Pending> messages, long firstSentAt) {
+  private record Batch(List<Pending> messages, long firstSentNanos) {
     long number() {
       return messages.get(0).number;
     }
@@ -52,12 +56,13 @@ public final class Producer extends Task {
     }
 
     Batch slice(int from, int to) {
-      return new Batch(List.copyOf(messages.subList(from, to)), firstSentAt);
+      return new Batch(List.copyOf(messages.subList(from, to)), firstSentNanos);
     }
   }
 
   private final long id = new SecureRandom().nextLong() | 1; // never 0
   private final String stream;
+  private final Partitioning partitioning;
   private final CallOptions options;
   private final long bufferBytes;
   private final long timeoutMs;
@@ -92,9 +97,10 @@ public final class Producer extends Task {
   public static final class Builder {
     private final Client client;
     private final String stream;
-    private boolean compression;
-    private long bufferBytes = 32 << 20;
-    private Duration deliveryTimeout = Duration.ofMinutes(2);
+    private boolean compression = DEFAULT_COMPRESSION;
+    private boolean spread = DEFAULT_SPREAD;
+    private long bufferBytes = DEFAULT_BUFFER_BYTES;
+    private Duration deliveryTimeout = DEFAULT_DELIVERY_TIMEOUT;
 
     Builder(Client client, String stream) {
       this.client = client;
@@ -104,6 +110,15 @@ public final class Producer extends Task {
     /** Compresses requests with gzip. The default is false. */
     public Builder compression(boolean compression) {
       this.compression = compression;
+      return this;
+    }
+
+    /**
+     * Spreads the messages without a key over all partitions, which gives up their order. By
+     * default they go to partition 0.
+     */
+    public Builder spread(boolean spread) {
+      this.spread = spread;
       return this;
     }
 
@@ -142,11 +157,12 @@ public final class Producer extends Task {
   private Producer(Builder settings) {
     super(settings.client, "producer of " + settings.stream);
     stream = settings.stream;
+    partitioning = settings.spread ? Partitioning.PARTITION_SPREAD : Partitioning.PARTITION_BY_KEY;
     options =
         settings.compression ? CallOptions.DEFAULT.withCompression("gzip") : CallOptions.DEFAULT;
     bufferBytes = settings.bufferBytes;
     timeoutMs = settings.deliveryTimeout.toMillis();
-    backoff = new Backoff(name);
+    backoff = new Backoff(client.hooks, name);
   }
 
   /**
@@ -197,12 +213,7 @@ public final class Producer extends Task {
   }
 
   private void accept(Message message, CompletableFuture<Ack> result) throws InterruptedException {
-    var encoded =
-        BatchMessage.newBuilder()
-            .setKey(message.key())
-            .setValue(message.value())
-            .putAllHeaders(message.headers())
-            .build();
+    BatchMessage encoded = client.hooks.inject(message).encoded;
     int size =
         CodedOutputStream.computeMessageSize(PublishBatchRequest.MESSAGES_FIELD_NUMBER, encoded);
     long cost = (long) size + MESSAGE_OVERHEAD;
@@ -303,7 +314,8 @@ public final class Producer extends Task {
               options,
               metadata,
               Integer.MAX_VALUE,
-              signal);
+              signal,
+              null);
       sentUpTo = -1;
       owed = 0;
       largestSent = 0;
@@ -322,13 +334,16 @@ public final class Producer extends Task {
       var request =
           PublishBatchRequest.newBuilder()
               .setStream(stream)
-              .setPartition(Partitioning.PARTITION_BY_KEY_VALUE)
+              .setPartition(partitioning.getNumber())
               .setAckPolicy(AckPolicy.ALL)
               .setCorrelationId(Long.toString(batch.number()))
               .setProducer(id)
               .setNumber(batch.number())
               .setUnacked((int) (batch.number() - unanswered.firstKey()))
-              .setAge(resent == null ? 0 : (int) Math.max(1, Signal.now() - batch.firstSentAt));
+              .setAge(
+                  resent == null
+                      ? 0
+                      : 1 + (int) ((System.nanoTime() - batch.firstSentNanos) / 1_000_000));
       batch.messages.forEach(pending -> request.addMessages(pending.message));
       call.send(request.build());
       owed++;
@@ -354,7 +369,7 @@ public final class Producer extends Task {
           && messages.size() < MAX_BATCH_MESSAGES
           && size + queue.peek().size() <= batchBytes);
       queuedBytes -= size;
-      return new Batch(messages, Signal.now());
+      return new Batch(messages, System.nanoTime());
     }
   }
 
@@ -413,16 +428,20 @@ public final class Producer extends Task {
     if (batch == null) {
       return; // it has timed out
     }
+    LiftbridgeException refused = null;
     if (response.hasError()) {
-      var error = refusalOf(batch, response.getError());
-      batch.messages.forEach(pending -> pending.result.completeExceptionally(error));
+      refused = refusalOf(batch, response.getError());
+      for (Pending pending : batch.messages) {
+        pending.result.completeExceptionally(refused);
+      }
     }
     for (var refusal : response.getRefusalsList()) {
-      var error = refusalOf(batch, refusal.getError());
-      refusal
-          .getIndexesList()
-          .forEach(index -> batch.messages.get(index).result.completeExceptionally(error));
+      refused = refusalOf(batch, refusal.getError());
+      for (int index : refusal.getIndexesList()) {
+        batch.messages.get(index).result.completeExceptionally(refused);
+      }
     }
+    report(batch, refused);
     for (int index = 0; index < batch.messages.size(); index++) {
       var result = batch.messages.get(index).result;
       if (!result.isDone()) {
@@ -431,6 +450,13 @@ public final class Producer extends Task {
     }
     unanswered.remove(batch.number());
     release(batch.messages);
+  }
+
+  private void report(Batch batch, LiftbridgeException error) {
+    if (client.hooks.present()) {
+      client.hooks.published(
+          stream, batch.messages.size(), batch.size(), batch.firstSentNanos, error);
+    }
   }
 
   private LiftbridgeException refusalOf(Batch batch, PublishAsyncError refusal) {
@@ -449,6 +475,7 @@ public final class Producer extends Task {
     Batch batch = unanswered.remove(largest.get().number());
     int count = batch.messages.size();
     if (count == 1) {
+      report(batch, error);
       fail(batch.messages, error);
       return;
     }
@@ -473,7 +500,8 @@ public final class Producer extends Task {
             .forEach(pending -> pending.result.completeExceptionally(timedOut()));
         break;
       }
-      expired.addAll(unanswered.pollFirstEntry().getValue().messages);
+      report(unanswered.pollFirstEntry().getValue(), timedOut());
+      expired.addAll(oldest);
     }
     expired.addAll(dequeueUntil(now));
     if (!expired.isEmpty()) {
@@ -500,6 +528,7 @@ public final class Producer extends Task {
 
   private void failAll(LiftbridgeException error) {
     var doubted = error.inDoubt();
+    unanswered.values().forEach(batch -> report(batch, doubted));
     unanswered.values().forEach(batch -> fail(batch.messages, doubted));
     unanswered.clear();
     fail(dequeueUntil(Long.MAX_VALUE), error);

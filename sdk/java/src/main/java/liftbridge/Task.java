@@ -1,31 +1,52 @@
 package liftbridge;
 
 import java.lang.System.Logger.Level;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.ScheduledThreadPoolExecutor;
+import java.util.concurrent.TimeUnit;
 
 /** Something that runs in a daemon thread of its own, until it is closed or fails. */
 public abstract sealed class Task implements AutoCloseable
     permits Producer, Subscription, Member, Worker {
+  private static final long WATCH_MS = 250;
+  private static final ScheduledThreadPoolExecutor TIMER =
+      new ScheduledThreadPoolExecutor(1, body -> daemon("timer", body));
+
+  static {
+    TIMER.setKeepAliveTime(1, TimeUnit.SECONDS);
+    TIMER.allowCoreThreadTimeOut(true); // so that no thread remains after the last task
+  }
+
   final Client client;
   final String name;
   final Signal signal = new Signal();
   volatile boolean stopping;
   private final CompletableFuture<Void> done = new CompletableFuture<>();
+  private final List<HandlerWatch> watches = new ArrayList<>();
   private final Thread thread;
 
   Task(Client client, String name) {
     this.client = client;
     this.name = name;
-    thread = newThread(this::runAndReport);
+    thread = daemon(name, this::runAndReport);
   }
 
-  abstract void run() throws Exception;
+  abstract void run() throws Throwable;
 
-  final Thread newThread(Runnable body) {
+  static Thread daemon(String name, Runnable body) {
     var created = new Thread(body, "liftbridge " + name);
     created.setDaemon(true);
     return created;
+  }
+
+  /** Returns a watch for one thread that runs the handler. Call it before {@link #launch}. */
+  final HandlerWatch watch(long limitMs, String advice) {
+    var watch = new HandlerWatch(name, limitMs, advice);
+    watches.add(watch);
+    return watch;
   }
 
   final void launch() {
@@ -38,6 +59,9 @@ public abstract sealed class Task implements AutoCloseable
   }
 
   private void runAndReport() {
+    var watching =
+        TIMER.scheduleWithFixedDelay(
+            () -> watches.forEach(HandlerWatch::check), 0, WATCH_MS, TimeUnit.MILLISECONDS);
     try {
       run();
       done.complete(null);
@@ -45,6 +69,7 @@ public abstract sealed class Task implements AutoCloseable
       Client.LOG.log(Level.ERROR, name + " has failed", error);
       done.completeExceptionally(error);
     } finally {
+      watching.cancel(false);
       client.unregister(this);
     }
   }
@@ -63,9 +88,9 @@ public abstract sealed class Task implements AutoCloseable
   }
 
   /**
-   * Finishes the work that has begun, and ends the task. It waits for that, unless a handler of
-   * this task calls it or the caller is interrupted. Only {@link #done} reports a failure of the
-   * task.
+   * Finishes the work that has begun, and ends the task. It waits for that, unless the caller is
+   * interrupted, or is a handler of the same client that closes a subscription, a member or a
+   * worker. Only {@link #done} reports a failure of the task.
    *
    * @throws LiftbridgeException if a message of {@link Producer#enqueue} has failed since the last
    *     flush
@@ -81,7 +106,8 @@ public abstract sealed class Task implements AutoCloseable
 
   final void stopAndWait() {
     stop();
-    if (!inOwnThread()) {
+    // Two handlers that close each other's tasks must not wait for each other.
+    if (!(this instanceof Producer ? inOwnThread() : client.inOwnThread())) {
       try {
         done.get(); // the thread may still run an action of done() that waits for us
       } catch (ExecutionException reported) {

@@ -1,6 +1,5 @@
 package liftbridge;
 
-import java.time.Instant;
 import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.HashMap;
@@ -8,6 +7,7 @@ import java.util.HashSet;
 import java.util.Map;
 import liftbridge.proto.Open;
 import liftbridge.proto.QueueGrpc;
+import liftbridge.proto.Record;
 import liftbridge.proto.WorkRequest;
 import liftbridge.proto.WorkResponse;
 
@@ -25,24 +25,26 @@ final class WorkPartition {
       6_000; // leaves time to reclaim the jobs within the lease of 10 s
   private static final long BUSY_MS = 1_000;
 
-  /** A job that has started. */
-  static final class Running {
+  /** A job that the worker holds. */
+  static final class Held {
     final WorkPartition partition;
     final Job job;
+    final boolean suspect; // whether it may have been with a worker before
     private WorkRequest result;
     private long sequence = Long.MAX_VALUE; // of the request that has carried the result
 
-    private Running(WorkPartition partition, Job job) {
+    private Held(WorkPartition partition, Job job, boolean suspect) {
       this.partition = partition;
       this.job = job;
+      this.suspect = suspect;
     }
   }
 
   private final Task worker;
   private final Open.Builder open;
   private final Backoff backoff;
-  private final Deque<Job> reserve = new ArrayDeque<>();
-  private final Map<Long, Running> working = new HashMap<>();
+  private final Deque<Held> reserve = new ArrayDeque<>();
+  private final Map<Long, Held> working = new HashMap<>();
   private final WorkRequest.Builder next = WorkRequest.newBuilder();
   private Call<WorkRequest, WorkResponse> call;
   private boolean unhurried;
@@ -65,7 +67,10 @@ final class WorkPartition {
     // one has listed.
     backoff =
         new Backoff(
-            worker.name + "/" + open.getPartition(), Reason.ABORTED, Reason.PARTITION_NOT_FOUND);
+            worker.client.hooks,
+            worker.name + "/" + open.getPartition(),
+            Reason.ABORTED,
+            Reason.PARTITION_NOT_FOUND);
   }
 
   private long micros() {
@@ -121,7 +126,7 @@ final class WorkPartition {
     backoff.reset();
     if (response.getLostCount() > 0) {
       var lost = new HashSet<>(response.getLostList());
-      reserve.removeIf(job -> lost.contains(job.message().offset()));
+      reserve.removeIf(held -> lost.contains(held.job.message().offset()));
       working.keySet().removeAll(lost);
     }
     if (response.hasOpened()) {
@@ -142,18 +147,22 @@ final class WorkPartition {
     }
     for (int index = 0; index < response.getJobsCount(); index++) {
       var job = response.getJobs(index);
+      var details = Record.newBuilder().setSubject(job.getSubject());
+      if (job.getHeadersCount() > 0) {
+        details.putAllHeaders(job.getHeadersMap());
+      }
       var message =
           new StoredMessage(
               open.getStream(),
               open.getPartition(),
               job.getOffset(),
-              Instant.ofEpochSecond(0, job.getTimestamp()),
-              job.getSubject(),
-              job.getKey(),
-              job.getValue(),
-              job.getHeadersMap());
-      reserve.add(
-          new Job(message, response.getDeliveriesCount() == 0 ? 1 : response.getDeliveries(index)));
+              job.getTimestamp(),
+              job.getKey().toByteArray(),
+              job.getValue().toByteArray(),
+              details.build());
+      boolean suspect = response.getDeliveriesCount() > 0;
+      int delivery = suspect ? response.getDeliveries(index) : 1;
+      reserve.add(new Held(this, new Job(message, delivery), suspect));
       busyUntil = Signal.now() + BUSY_MS;
     }
   }
@@ -168,7 +177,7 @@ final class WorkPartition {
     request().setExtend(true);
   }
 
-  private void report(Running running) {
+  private void report(Held running) {
     running.sequence =
         sequence + 1; // the next request has at least this sequence, and no earlier one has
     request().mergeFrom(running.result);
@@ -176,7 +185,10 @@ final class WorkPartition {
 
   /** Sends what has been gathered as one request. */
   void flush() {
-    if (dirty && call != null && !leaving) {
+    if (!dirty) {
+      return;
+    }
+    if (call != null && !leaving) {
       sequence = Math.max(sequence + 1, micros());
       call.send(next.setSequence(sequence).setUnhurried(unhurried).build());
     }
@@ -206,14 +218,14 @@ final class WorkPartition {
     return !reserve.isEmpty() && call.end() == null && micros() < received + reserveMicros;
   }
 
-  Running start() {
-    var running = new Running(this, reserve.remove());
+  Held start() {
+    Held running = reserve.remove();
     working.put(running.job.message().offset(), running);
     request().addStart(running.job.message().offset());
     return running;
   }
 
-  void finish(Running running, WorkRequest result) {
+  void finish(Held running, WorkRequest result) {
     if (working.get(running.job.message().offset()) == running) { // otherwise the job is lost
       running.result = result;
       report(running);
@@ -223,7 +235,7 @@ final class WorkPartition {
   /** Gives the reserve to other workers, and asks for no more jobs. */
   void release() {
     setCredit(0);
-    reserve.forEach(job -> request().addRelease(job.message().offset()));
+    reserve.forEach(held -> request().addRelease(held.job.message().offset()));
     reserve.clear();
   }
 

@@ -1,14 +1,13 @@
 package liftbridge;
 
 import java.lang.System.Logger.Level;
+import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Objects;
 import java.util.UUID;
-import liftbridge.WorkPartition.Running;
-import liftbridge.proto.APIGrpc;
+import liftbridge.WorkPartition.Held;
 import liftbridge.proto.Failure;
-import liftbridge.proto.FetchMetadataRequest;
-import liftbridge.proto.FetchMetadataResponse;
 import liftbridge.proto.Open;
 import liftbridge.proto.WorkRequest;
 
@@ -19,13 +18,21 @@ import liftbridge.proto.WorkRequest;
  * <p>The worker's own thread maintains the calls, so a slow job stays alive. Each handler has a
  * thread too, which takes its next job from the reserve without waiting for that thread or for the
  * server.
+ *
+ * <p>Starts and results are sent at once, except between short jobs, which share a request for 2
+ * ms. A job that crashes the process meanwhile comes again as a suspect, whose start and result
+ * never wait.
  */
 public final class Worker extends Task {
+  static final int DEFAULT_CONCURRENCY = 1;
   private static final int MAX_CREDIT = 10_000;
+  private static final int MAX_DELIVERIES = 1_000_000;
+  private static final long MAX_RETRY_DELAY_MS = Duration.ofDays(7).toMillis();
   private static final int MAX_RESERVE_BYTES = 16 << 20;
   private static final int MAX_REASON_LENGTH = 1_000;
-  private static final long DISCOVERY_MS = 5_000;
   private static final long LEAVE_MS = 15_000;
+  private static final long SHORT_JOB_MICROS = 500;
+  private static final long BATCH_MS = 2;
 
   /** Runs in as many threads at once as the concurrency allows. */
   @FunctionalInterface
@@ -42,27 +49,29 @@ public final class Worker extends Task {
   private final List<Thread> threads = new ArrayList<>();
 
   // Only the worker's own thread uses these.
-  private final Backoff discoveryBackoff;
-  private Call<FetchMetadataRequest, FetchMetadataResponse> discovery;
-  private long discoverAt;
+  private final PartitionCounter counter;
   private LiftbridgeException failure;
 
   private final Object lock = new Object();
   private final List<WorkPartition> partitions = new ArrayList<>();
   private int nextPartition;
   private int runningJobs;
+  private volatile boolean batching; // whether the worker's own thread has to send the requests
   private double jobMicros; // moving averages, which are 0 before the first job has ended
   private double jobBytes;
 
-  /** The settings of a worker. */
+  /**
+   * The settings of a worker. Those of the queue apply to all its workers. The most recently
+   * connected worker that sets one decides, unless an operator has set it.
+   */
   public static final class Builder {
     private final Client client;
-    private final Open open;
-    private int concurrency = 1;
+    private final Open.Builder open;
+    private int concurrency = DEFAULT_CONCURRENCY;
 
     Builder(Client client, String group, String stream) {
       this.client = client;
-      open = Open.newBuilder().setGroup(group).setStream(stream).build();
+      open = Open.newBuilder().setGroup(group).setStream(stream);
     }
 
     /** Sets how many jobs run at once. The default is 1. */
@@ -74,9 +83,39 @@ public final class Worker extends Task {
       return this;
     }
 
+    /** Sets after how many deliveries a job becomes a dead letter. A new queue has 5. */
+    public Builder maxDeliveries(int maxDeliveries) {
+      if (maxDeliveries < 1 || maxDeliveries > MAX_DELIVERIES) {
+        throw new IllegalArgumentException("maxDeliveries must be between 1 and " + MAX_DELIVERIES);
+      }
+      open.setMaxDeliver(maxDeliveries);
+      return this;
+    }
+
+    /** Sets the delay after a job's first failure, which then doubles. A new queue has 1 s. */
+    public Builder retryDelay(Duration delay) {
+      open.setRetryDelayMs((int) Units.millis("retryDelay", delay, 1, MAX_RETRY_DELAY_MS));
+      return this;
+    }
+
+    /** Limits the delay after a failure. A new queue has five minutes. */
+    public Builder maxRetryDelay(Duration delay) {
+      open.setMaxRetryDelayMs((int) Units.millis("maxRetryDelay", delay, 1, MAX_RETRY_DELAY_MS));
+      return this;
+    }
+
+    /**
+     * Runs the jobs of each key one at a time, in the order of their offsets. The queue then stays
+     * ordered until it is deleted.
+     */
+    public Builder ordered(boolean ordered) {
+      open.setOrdered(ordered);
+      return this;
+    }
+
     /** Starts the worker. The first worker of a group creates the queue, at the oldest message. */
     public Worker start(Handler handler) {
-      var worker = new Worker(this, handler);
+      var worker = new Worker(this, Objects.requireNonNull(handler, "handler"));
       worker.launch();
       return worker;
     }
@@ -85,11 +124,12 @@ public final class Worker extends Task {
   private Worker(Builder settings, Handler handler) {
     super(
         settings.client, "worker " + settings.open.getGroup() + " of " + settings.open.getStream());
-    open = settings.open.toBuilder().setWorker(UUID.randomUUID().toString()).build();
+    open = settings.open.clone().setWorker(UUID.randomUUID().toString()).build();
     this.handler = handler;
-    discoveryBackoff = new Backoff(name);
+    counter = new PartitionCounter(this, open.getStream());
     for (int count = 0; count < settings.concurrency; count++) {
-      threads.add(newThread(this::runJobs));
+      var watch = watch(HandlerWatch.DEFAULT_LIMIT_MS, "");
+      threads.add(daemon(name, () -> runJobs(watch)));
     }
   }
 
@@ -118,11 +158,14 @@ public final class Worker extends Task {
     threads.forEach(Thread::start);
     try {
       for (long deadline = Long.MAX_VALUE; ; signal.await()) {
+        if (batching) {
+          Thread.sleep(BATCH_MS);
+        }
         synchronized (lock) {
           advance();
           if (stopping && runningJobs == 0) {
             partitions.forEach(WorkPartition::release);
-            partitions.forEach(WorkPartition::flush);
+            flush();
             partitions.forEach(WorkPartition::leave);
             deadline = Math.min(deadline, Signal.now() + LEAVE_MS);
             if (partitions.stream().allMatch(WorkPartition::finished)) {
@@ -142,9 +185,7 @@ public final class Worker extends Task {
         partitions.forEach(WorkPartition::cancel);
         lock.notifyAll();
       }
-      if (discovery != null) {
-        discovery.cancel();
-      }
+      counter.cancel();
       for (Thread thread : threads) {
         thread.join();
       }
@@ -156,7 +197,7 @@ public final class Worker extends Task {
 
   private void advance() {
     if (!stopping) {
-      stopOnError(this::discover);
+      stopOnError(() -> addPartitions(counter.poll()));
     }
     partitions.forEach(partition -> stopOnError(partition::advance));
     long busy = partitions.stream().filter(WorkPartition::busy).count();
@@ -168,9 +209,14 @@ public final class Worker extends Task {
         partition.setCredit(
             partition.busy() ? (int) Math.ceil((double) total / Math.max(1, busy)) : 1);
       }
-      partition.flush();
     }
+    batching = false;
+    flush();
     wakeHandler();
+  }
+
+  private void flush() {
+    partitions.forEach(WorkPartition::flush);
   }
 
   private void stopOnError(Runnable step) {
@@ -179,34 +225,6 @@ public final class Worker extends Task {
     } catch (LiftbridgeException error) {
       failure = failure == null ? error : failure;
       stopping = true;
-    }
-  }
-
-  /** Asks for the number of partitions from time to time, because the stream can get more. */
-  private void discover() {
-    if (discovery == null) {
-      if (Signal.now() >= discoverAt && discoveryBackoff.due()) {
-        discovery = new Call<>(client.servers, APIGrpc.getFetchMetadataMethod(), signal);
-        discovery.send(FetchMetadataRequest.newBuilder().addStreams(open.getStream()).build());
-        discovery.closeSending();
-      }
-      return;
-    }
-    discovery.watch(Call.SILENCE_MS);
-    LiftbridgeException end = discovery.end();
-    if (end == null) {
-      return;
-    }
-    FetchMetadataResponse response = discovery.poll();
-    discovery = null;
-    if (response != null) {
-      response
-          .getStreamMetadataList()
-          .forEach(stream -> addPartitions(stream.getPartitionsCount()));
-      discoveryBackoff.reset();
-      discoverAt = Signal.now() + DISCOVERY_MS;
-    } else if (!discoveryBackoff.retry(end)) {
-      throw end;
     }
   }
 
@@ -225,13 +243,12 @@ public final class Worker extends Task {
   }
 
   /** Starts a job of the next partition that has one, or returns null. */
-  private Running startJob() {
+  private Held startJob() {
     for (int tried = 0; tried < partitions.size() && !stopping; tried++) {
       nextPartition = (nextPartition + 1) % partitions.size();
       WorkPartition partition = partitions.get(nextPartition);
       if (partition.canStart()) {
-        Running running = partition.start();
-        partition.flush();
+        Held running = partition.start();
         runningJobs++;
         wakeHandler();
         return running;
@@ -240,19 +257,26 @@ public final class Worker extends Task {
     return null;
   }
 
-  private void runJobs() {
-    for (Running running = awaitJob(); running != null; ) {
+  private void runJobs(HandlerWatch watch) {
+    for (Held running = awaitJob(); running != null; ) {
       long began = System.nanoTime();
+      watch.begin(running.job.message());
       WorkRequest result = runJob(running.job);
+      watch.end();
       double micros = Math.max(1, (System.nanoTime() - began) / 1e3);
-      WorkPartition partition = running.partition;
       synchronized (lock) {
         jobMicros = average(jobMicros, micros);
-        jobBytes = average(jobBytes, running.job.message().value().size());
+        jobBytes = average(jobBytes, running.job.message().value().length);
         runningJobs--;
-        partition.finish(running, result);
-        running = startJob(); // in the same partition, one request carries the result and the start
-        partition.flush();
+        running.partition.finish(running, result);
+        boolean wasSuspect = running.suspect;
+        running = startJob();
+        if (running == null || running.suspect || wasSuspect || jobMicros >= SHORT_JOB_MICROS) {
+          flush();
+        } else if (!batching) {
+          batching = true;
+          signal.raise();
+        }
       }
       if (running == null) {
         signal.raise(); // the credit may be too low, or the worker may be waiting to leave
@@ -266,9 +290,9 @@ public final class Worker extends Task {
   }
 
   /** Returns a started job, or null when the worker stops. */
-  private Running awaitJob() {
+  private Held awaitJob() {
     synchronized (lock) {
-      Running running;
+      Held running;
       while ((running = startJob()) == null && !stopping) {
         try {
           lock.wait();
@@ -276,6 +300,7 @@ public final class Worker extends Task {
           // It was meant for a job that has ended. Only closing the worker ends its threads.
         }
       }
+      flush();
       return running;
     }
   }
@@ -284,7 +309,7 @@ public final class Worker extends Task {
     StoredMessage message = job.message();
     var result = WorkRequest.newBuilder();
     try {
-      handler.handle(job);
+      client.hooks.handle(message, 1, () -> handler.handle(job));
       result.addDone(message.offset());
     } catch (RejectException rejection) {
       result.addReject(failure(message, String.valueOf(rejection.getMessage())));

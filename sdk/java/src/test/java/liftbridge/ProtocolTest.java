@@ -8,8 +8,14 @@ import static org.junit.jupiter.api.Assertions.assertSame;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import io.grpc.CallOptions;
+import io.grpc.ClientCall;
+import io.grpc.Grpc;
+import io.grpc.Metadata;
 import io.grpc.Status;
 import java.io.IOException;
+import java.net.SocketAddress;
+import java.util.HashMap;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
@@ -21,10 +27,12 @@ import liftbridge.FakeServer.Peer;
 import liftbridge.proto.APIGrpc;
 import liftbridge.proto.BatchRefusal;
 import liftbridge.proto.ConsumeResponse;
+import liftbridge.proto.ConsumeResponse.Kind;
 import liftbridge.proto.FetchMetadataResponse;
 import liftbridge.proto.FetchPartitionMetadataResponse;
 import liftbridge.proto.Opened;
 import liftbridge.proto.PartitionMetadata;
+import liftbridge.proto.PartitionName;
 import liftbridge.proto.PublishAsyncError;
 import liftbridge.proto.PublishBatchResponse;
 import liftbridge.proto.QueueGrpc;
@@ -49,7 +57,10 @@ class ProtocolTest {
     server = new FakeServer();
     var tokens = new AtomicInteger();
     client =
-        Client.builder(server.address()).token(() -> "token" + tokens.incrementAndGet()).build();
+        Client.builder(server.address())
+            .ignoreEnvironment()
+            .token(() -> "token" + tokens.incrementAndGet())
+            .build();
   }
 
   @AfterEach
@@ -206,6 +217,145 @@ class ProtocolTest {
     assertSame(temporary, failureOf(member.done()));
   }
 
+  private static ConsumeResponse.Builder notice(long id, Kind kind, int partition) {
+    return ConsumeResponse.newBuilder()
+        .setId(id)
+        .setKind(kind)
+        .setStream("orders")
+        .setPartition(partition)
+        .setVersion(1);
+  }
+
+  private static ConsumeResponse records(long id, int partition, long offset) {
+    var record = Record.newBuilder().setOffset(offset);
+    return notice(id, Kind.RECORDS, partition).clearVersion().addRecords(record).build();
+  }
+
+  @Test
+  void pauseFollowsTheRunningBatchAndPrecedesTheCommitOfDroppedRecords() throws Exception {
+    var handled = new LinkedBlockingQueue<Long>();
+    var member =
+        client
+            .member("billing", "orders")
+            .startWithMember(
+                (messages, self) -> {
+                  self.pause("orders", 0);
+                  handled.add(messages.get(0).offset());
+                });
+    var call = server.accept(APIGrpc.getConsumeMethod());
+    call.take();
+    call.send(notice(1, Kind.ASSIGNED, 0).build());
+    assertEquals(1, call.take().getCommit());
+    call.send(records(2, 0, 7));
+    call.send(records(3, 0, 8));
+    assertEquals(2, call.take().getCommit());
+    assertEquals(1, call.take().getPauseCount());
+    assertEquals(3, call.take().getCommit());
+    member.resume("orders", 0);
+    assertEquals(1, call.take().getResumeCount());
+    call.send(records(4, 0, 9)); // which was sent before the server read the pause
+    call.send(notice(0, Kind.PAUSED, 0).build());
+    call.send(records(5, 0, 8));
+    assertEquals(List.of(7L, 8L), List.of(handled.take(), handled.take()));
+  }
+
+  @Test
+  void oldServerEndsAPausedMemberWithoutACommitOfRecords() throws Exception {
+    var member = client.member("billing", "orders").start(messages -> {});
+    member.pause("orders", 0);
+    var call = server.accept(APIGrpc.getConsumeMethod());
+    call.take();
+    assertEquals(1, call.take().getPauseCount());
+    call.send(notice(1, Kind.ASSIGNED, 0).clearVersion().build());
+    call.send(records(2, 0, 0));
+    assertNull(call.take());
+    call.end();
+    assertEquals("UNIMPLEMENTED", ((LiftbridgeException) failureOf(member.done())).reason());
+  }
+
+  @Test
+  void handlerThatPassesOnAFailedCommitLetsItsMemberJoinAgain() throws Exception {
+    var ends = new LinkedBlockingQueue<String>();
+    client
+        .member("billing", "orders")
+        .onRevoked((stream, partition) -> ends.add("revoked"))
+        .onLost((stream, partition) -> ends.add("lost"))
+        .startWithMember((messages, self) -> self.commit(messages.get(0)));
+    var call = server.accept(APIGrpc.getConsumeMethod());
+    var open = call.take();
+    call.send(notice(1, Kind.ASSIGNED, 0).build());
+    call.take();
+    call.send(records(2, 0, 7));
+    assertEquals(8, call.take().getPositions(0).getOffset());
+    call.send(
+        notice(0, Kind.STORED, 0).addLost(PartitionName.newBuilder().setStream("orders")).build());
+    assertNull(call.take());
+    assertEquals("lost", ends.take());
+    call.end();
+    assertEquals(open, server.accept(APIGrpc.getConsumeMethod()).take());
+  }
+
+  @Test
+  void revocationWaitsForItsBatchWhileOtherPartitionsAdvance() throws Exception {
+    var mayFinish = new CompletableFuture<Void>();
+    var events = new LinkedBlockingQueue<String>();
+    client
+        .member("billing", "orders")
+        .concurrency(2)
+        .onRevoked((stream, partition) -> events.add("revoked"))
+        .start(
+            messages -> {
+              if (messages.get(0).partition() == 0) {
+                mayFinish.get();
+                events.add("handled");
+              }
+            });
+    var call = server.accept(APIGrpc.getConsumeMethod());
+    call.take();
+    call.send(notice(1, Kind.HEARTBEAT, 0).build());
+    call.take();
+    call.send(records(2, 0, 0));
+    call.send(notice(3, Kind.REVOKED, 0).build());
+    call.send(records(4, 1, 5));
+    var early = call.take();
+    mayFinish.complete(null);
+    assertEquals(List.of(0L, 6L), List.of(early.getCommit(), early.getPositions(0).getOffset()));
+    assertEquals(2, call.take().getCommit());
+    assertEquals(3, call.take().getCommit());
+    assertEquals(List.of("handled", "revoked"), List.copyOf(events));
+  }
+
+  @Test
+  void appendThatTheClosingOfItsClientEndsIsInDoubt() throws Exception {
+    var append =
+        new FutureTask<>(() -> client.key("carts", "ann").append(List.of(Message.of("tea"))));
+    new Thread(append).start();
+    server.accept(APIGrpc.getAppendMethod()).take();
+    client.close();
+    var error = assertThrows(ExecutionException.class, append::get).getCause();
+    assertTrue(((LiftbridgeException) error).is(Reason.OUTCOME_UNKNOWN));
+  }
+
+  @Test
+  void refusedAppendIsInDoubtOnlyAfterAResend() throws Exception {
+    for (boolean resent : List.of(false, true)) {
+      var append =
+          new FutureTask<>(() -> client.key("carts", "ann").append(List.of(Message.of("tea"))));
+      new Thread(append).start();
+      var call = server.accept(APIGrpc.getAppendMethod());
+      var first = call.take();
+      if (resent) {
+        call.fail(Status.UNAVAILABLE, Reason.UNAVAILABLE);
+        call = server.accept(APIGrpc.getAppendMethod());
+        assertEquals(first, call.take().toBuilder().clearAge().build());
+      }
+      call.fail(Status.FAILED_PRECONDITION, Reason.READONLY);
+      var error =
+          (LiftbridgeException) assertThrows(ExecutionException.class, append::get).getCause();
+      assertEquals(resent, error.is(Reason.OUTCOME_UNKNOWN));
+    }
+  }
+
   @Test
   void memberThatItsOwnAbandonedCallReplacesJoinsAgain() throws Exception {
     client.member("billing", "orders").start(messages -> {});
@@ -228,6 +378,29 @@ class ProtocolTest {
   }
 
   @Test
+  void handlerThatClosesTheClientWaitsForItsMessages() throws Exception {
+    var producer = client.producer("orders").start();
+    var flushed = new CompletableFuture<Boolean>();
+    client
+        .member("billing", "orders")
+        .start(
+            messages -> {
+              var result = producer.send(Message.of("ann", "tea"));
+              client.close();
+              flushed.complete(result.isDone());
+            });
+    var consume = server.accept(APIGrpc.getConsumeMethod());
+    consume.take();
+    consume.send(ConsumeResponse.newBuilder().setId(1).addRecords(Record.newBuilder()).build());
+    var publish = server.accept(APIGrpc.getPublishBatchesMethod());
+    publish.take();
+    publish.fail(Status.PERMISSION_DENIED, Reason.PERMISSION_DENIED);
+    assertTrue(flushed.get());
+    assertEquals(1, consume.take().getCommit());
+    consume.end();
+  }
+
+  @Test
   void closeDoesNotWaitForAnActionOfDone() throws Exception {
     var member = client.member("billing", "orders").start(messages -> {});
     var acting = new CompletableFuture<Void>();
@@ -243,6 +416,21 @@ class ProtocolTest {
     acting.get();
     client.close();
     closed.complete(null);
+  }
+
+  @Test
+  void callsBeyondTheLimitOfProxiesGetAnotherConnection() throws Exception {
+    var method = APIGrpc.getConsumeMethod();
+    var calls = new HashMap<SocketAddress, Integer>();
+    for (int count = 0; count < 150; count++) {
+      client
+          .channel()
+          .newCall(method, CallOptions.DEFAULT)
+          .start(new ClientCall.Listener<>() {}, new Metadata());
+      var attributes = server.accept(method).call().getAttributes();
+      calls.merge(attributes.get(Grpc.TRANSPORT_ATTR_REMOTE_ADDR), 1, Integer::sum);
+    }
+    assertEquals(List.of(60, 90), calls.values().stream().sorted().toList());
   }
 
   private static WorkRequest until(

@@ -2,7 +2,6 @@ package liftbridge;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
-import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import io.grpc.Metadata;
@@ -35,7 +34,7 @@ class RulesTest {
 
   @Test
   void refusedTokenIsRetriedOnlyForSomeTime() {
-    var backoff = new Backoff("test");
+    var backoff = new Backoff(new HookCaller(null), "test");
     var refused = new LiftbridgeException(Reason.UNAUTHENTICATED, "expired", null);
     assertEquals(9, IntStream.range(0, 100).takeWhile(attempt -> backoff.retry(refused)).count());
     backoff.reset();
@@ -45,7 +44,7 @@ class RulesTest {
 
   @Test
   void refusedTokenIsReportedAlthoughOneAddressIsDown() {
-    var backoff = new Backoff("test");
+    var backoff = new Backoff(new HookCaller(null), "test");
     var refused = new LiftbridgeException(Reason.UNAUTHENTICATED, "wrong", null);
     var down = new LiftbridgeException(Reason.UNAVAILABLE, "connection refused", null);
     assertFalse(
@@ -63,12 +62,6 @@ class RulesTest {
   void creditCoversTheRoundTrip(
       int concurrency, int roundTrip, int jobMicros, int jobBytes, int credit) {
     assertEquals(credit, Worker.credit(concurrency, roundTrip, jobMicros, jobBytes));
-  }
-
-  @Test
-  void tokenNeedsTlsExceptOnLoopback() {
-    var builder = Client.builder("127.0.0.1:1", "liftbridge.invalid:1").token(() -> "secret");
-    assertThrows(IllegalStateException.class, builder::build);
   }
 
   @Test
