@@ -24,6 +24,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from liftbridge.bench.errors import BenchError
 from liftbridge.bench.server import command as liftbridge_command
 from liftbridge.bench.server import failure_of, server_environment
 from liftbridge.net.nats.embedded import MAX_PENDING_BYTES, find_nats_server
@@ -32,8 +33,10 @@ from liftbridge.util.processes import ChildProcess
 
 START_TIMEOUT = 60.0
 RESTART_TIMEOUT = 600.0  # with thousands of partitions
+DELETE_TIMEOUT = 60.0
 POLL_INTERVAL = 0.05
 CONFIG = "config.yaml"
+SEGMENTS = (".log", ".deleted", ".blk")  # the last two are of Kafka and JetStream
 KAFKA_VERSION = "4.4.0"
 KAFKA_POM = f"""\
 <project>
@@ -45,6 +48,9 @@ KAFKA_POM = f"""\
 """
 # The heap and the collector of Kafka's start script.
 JAVA_OPTIONS = "-Xmx1G -Xms1G -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
+# With more compiler threads, the JVM gets warm sooner on a busy machine. They must not end, because their CPU
+# time would then no longer be counted.
+JAVA_OPTIONS += " -XX:CICompilerCount=6 -XX:-UseDynamicNumberOfCompilerThreads"
 MODEL = """\
 [request_definition]
 r = sub, obj, act
@@ -64,6 +70,7 @@ class Settings:
     Attributes:
         sync: Liftbridge's sync policy.
         others_sync: whether JetStream and Kafka sync each write. By default, they never wait for the disk.
+            For Kafka this is a setting of each topic, which `go_load --flush` makes.
         nats_tls: whether a secured Liftbridge also uses TLS to NATS.
         config: further settings of Liftbridge.
         environment: further environment variables of Liftbridge.
@@ -93,12 +100,23 @@ class Server(ChildProcess):
     ) -> None:
         environment = server_environment() | environment
         super().__init__(command, environment, directory / "log", cwd=directory, own_group=False)
+        self.directory = directory
         self.address = address
         self.health = health
 
     def memory_kib(self, figure: str) -> int:
         """Return a figure of Linux's /proc/PID/status, such as VmRSS."""
         return int(re.findall(rf"{figure}:\s*(\d+)", Path(f"/proc/{self.pid}/status").read_text())[0])
+
+    def compiler_cpu_ns(self) -> int:
+        """Return the CPU time of a JVM's compiler threads. Other servers have none."""
+        ticks = 0
+        for thread in Path(f"/proc/{self.pid}/task").iterdir():
+            with suppress(OSError):  # the thread has ended
+                name, _, figures = (thread / "stat").read_text().rpartition(")")
+                if "CompilerThre" in name:
+                    ticks += sum(map(int, figures.split()[11:13]))  # utime and stime
+        return ticks * 10**9 // os.sysconf("SC_CLK_TCK")
 
     def wait_ready(self, seconds: float = START_TIMEOUT) -> None:
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -128,6 +146,24 @@ class Deployment:
     @property
     def pids(self) -> list[int]:
         return [each.pid for each in (*self.nats, *self.servers)]
+
+    def stored_bytes(self) -> int:
+        """Return the disk space that the servers' segments take."""
+        blocks = 0
+        for server in self.servers:
+            for directory, _, names in os.walk(server.directory):
+                for name in names:
+                    with suppress(FileNotFoundError):
+                        blocks += Path(directory, name).stat().st_blocks if name.endswith(SEGMENTS) else 0
+        return 512 * blocks
+
+    def wait_until_shrunk(self, limit: int) -> None:
+        """Wait until the segments take at most `limit` bytes. Servers delete files in the background."""
+        deadline = time.monotonic() + DELETE_TIMEOUT
+        while self.stored_bytes() > limit:
+            if time.monotonic() > deadline:
+                raise BenchError("the files of a deleted stream are still on the disk")
+            time.sleep(POLL_INTERVAL)
 
 
 def make_secrets(directory: Path) -> None:
@@ -212,7 +248,7 @@ def jetstream(settings: Settings, directory: Path, secrets: Path) -> Iterator[De
 @contextmanager
 def kafka(settings: Settings, directory: Path) -> Iterator[Deployment]:
     """Run Kafka without TLS. Each server is also a controller. This needs Java 17, and Maven at first."""
-    java = ["java", *JAVA_OPTIONS.split(), "-cp", f"{_kafka_jars()}/*"]
+    java = ["java", *JAVA_OPTIONS.split(), "-cp", f"{kafka_jars()}/*"]
     ports = _free_ports(2 * settings.servers)
     clients, controllers = ports[::2], ports[1::2]
     voters = ",".join(f"{number}@127.0.0.1:{port}" for number, port in enumerate(controllers))
@@ -229,9 +265,16 @@ def kafka(settings: Settings, directory: Path) -> Iterator[Deployment]:
                 # Otherwise the files of a deleted topic would be removed during a later measurement.
                 "log.segment.delete.delay.ms": 100,
                 "log.initial.task.delay.ms": 0,
+                # Each turn has new groups, which would wait three seconds for further members.
+                "group.initial.rebalance.delay.ms": 0,
+                # A member of a share group gets its partitions with a heartbeat, by default after 5 s.
+                "group.share.min.heartbeat.interval.ms": 200,
+                "group.share.heartbeat.interval.ms": 200,
+                # With the default of three replicas for their state, a single server would serve no group.
+                "offsets.topic.replication.factor": min(3, settings.servers),
+                "share.coordinator.state.topic.replication.factor": min(3, settings.servers),
+                "share.coordinator.state.topic.min.isr": min(2, settings.servers),
             }
-            if settings.others_sync:
-                config["log.flush.interval.messages"] = 1
             home = _configure(directory / str(number), "".join(f"{k}={v}\n" for k, v in config.items()))
             storage = ["kafka.tools.StorageTool", "format", "-t", "YmVuY2htYXJrLWthZmthIQ", "-c", CONFIG]
             subprocess.run([*java, *storage], cwd=home, check=True, capture_output=True)
@@ -243,7 +286,8 @@ def kafka(settings: Settings, directory: Path) -> Iterator[Deployment]:
         yield Deployment(servers)
 
 
-def _kafka_jars() -> Path:
+def kafka_jars() -> Path:
+    """Return the directory with the jars of Kafka's server and client, which Maven gets at first."""
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "liftbridge")
     jars = cache / f"kafka-{KAFKA_VERSION}"
     if not jars.exists():

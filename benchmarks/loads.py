@@ -40,13 +40,15 @@ class Load:
 class Result:
     """The messages per second of one turn, and the microseconds of CPU time for each message.
 
-    `nats_cpu_us` is that of the NATS servers that carry messages for Liftbridge.
+    `nats_cpu_us` is that of the NATS servers that carry messages for Liftbridge. `compiler_cpu_us` is the
+    part of `server_cpu_us` that a JVM has spent on compiling.
     """
 
     rate: float
     server_cpu_us: float
     nats_cpu_us: float = 0.0
     client_cpu_us: float = 0.0
+    compiler_cpu_us: float = 0.0
 
 
 @contextmanager
@@ -82,12 +84,15 @@ def connected(
     with load_program(servers, program, load, flags) as (client, ask):
         kinds = [each.pid for each in servers.servers], [each.pid for each in servers.nats], [client]
 
-        def cpu_us() -> list[float]:
-            return [sum(map(process_cpu_ns, pids)) / 1000 / load.messages for pids in kinds]
+        def cpu_ns() -> list[int]:
+            compilers = sum(each.compiler_cpu_ns() for each in servers.servers)
+            return [*(sum(map(process_cpu_ns, pids)) for pids in kinds), compilers]
 
         def run() -> Result:
-            before, rate = cpu_us(), float(ask())
-            return Result(rate, *(now - then for now, then in zip(cpu_us(), before, strict=True)))
+            before = cpu_ns()
+            rate, messages = map(float, ask().split())
+            spent = (now - then for now, then in zip(cpu_ns(), before, strict=True))
+            return Result(rate, *(each / 1000 / messages for each in spent))
 
         yield run
 

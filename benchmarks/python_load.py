@@ -70,7 +70,7 @@ async def main(options: argparse.Namespace) -> None:
             ]
             start = time.perf_counter()
             await asyncio.gather(*runs)
-            print(each * len(loads) / (time.perf_counter() - start), flush=True)
+            print(each * len(loads) / (time.perf_counter() - start), each * len(loads), flush=True)
 
 
 if __name__ == "__main__":

@@ -2,27 +2,37 @@
 
     python benchmarks/throughput.py [--only "16 KiB"] [--systems library,kafka] [--turns 11]
 
-The systems run side by side and get each workload in turns. Workloads with the same settings share their
-servers, so that Kafka's JVM stays warm. README.md describes the method.
+The systems run side by side and get each workload in turns. A turn lasts five seconds, and has a new
+stream that is deleted afterwards. Workloads with the same settings share their servers, so that Kafka's JVM
+stays warm. README.md describes the method.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
+import os
 import statistics
 import sys
-import time
+import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 
 from deployments import ONE, THREE_DEFAULT, THREE_DURABLE, Deployment, Settings
 from loads import PRODUCER_WINDOW, PRODUCERS, Load, Result, connected
 from runner import Runner, option_parser, print_table, progress, run, take_turns
 
+from liftbridge.bench.errors import BenchError
+
 WINDOW_MESSAGES, WINDOW_BYTES = 10_000, 16 << 20
-STEADY_TURNS, STEADY_GAIN = 3, 1.05
+TURN_SECONDS = 5.0
+# A JVM is warm if its compilers take at most this share of its CPU time.
+WARM_COMPILER_SHARE = 0.1
+MAX_COLD_TURNS = 60
+# By how much the logs of metadata and of committed offsets may grow in a turn.
+INTERNAL_BYTES = 64 << 20
 SMALL_REQUEST_SECONDS = 8.0
 
 Turns = dict[str, list[Result]]  # by system
@@ -30,12 +40,11 @@ Turns = dict[str, list[Result]]  # by system
 
 @dataclass(frozen=True)
 class System:
-    """A server with a client. A slow one gets only a `share` of the small messages, for a short turn."""
+    """A server with a client."""
 
     title: str
     server: str
     flags: Mapping[str, object]
-    share: float = 1.0
     has_nats_subscriber: bool = False
 
 
@@ -56,34 +65,35 @@ SYSTEMS = {
     ),
     "kafka": System("Kafka, no linger", "kafka", {"system": "kafka"}),
     "kafka-linger": System("Kafka, default linger", "kafka", {"system": "kafka", "linger": True}),
-    "jetstream": System("JetStream", "jetstream", {"system": "jetstream"}, share=0.2),
+    "jetstream": System("JetStream", "jetstream", {"system": "jetstream"}),
 }
 KAFKA = ("kafka", "kafka-linger")
 PUBLISHERS = ("library", "batches", "subscribed", *KAFKA, "jetstream")
 
 
-def _events(messages: int, settings: Settings, partitions: int, groups: int = 0) -> Workload:
+def _events(settings: Settings, partitions: int, groups: int = 0) -> Workload:
     """Return a workload in which producers send keyed messages, and a reader or some groups follow."""
-    load = Load("events", messages, clients=PRODUCERS)
+    # Before the clock starts, these messages reach every partition and every reader.
+    load = Load("events", 20_000, clients=PRODUCERS)
     return Workload(load, settings, ("library", "batches", "subscribed", *KAFKA), partitions, groups)
 
 
 WORKLOADS = {
-    "events, 3 replicas, only we sync, 12 partitions": _events(120_000, THREE_DEFAULT, 12),
-    "events, 3 replicas, only we sync, 100 partitions": _events(60_000, THREE_DEFAULT, 100),
-    "events, 3 replicas, only we sync, 100 partitions, 1 group": _events(60_000, THREE_DEFAULT, 100, 1),
-    "events, 3 replicas, only we sync, 100 partitions, 5 groups": _events(60_000, THREE_DEFAULT, 100, 5),
-    "events, 3 replicas, both sync, 12 partitions": _events(60_000, THREE_DURABLE, 12),
-    "events, 1 server, 12 partitions": _events(300_000, ONE, 12),
-    "events, 1 server, 100 partitions": _events(200_000, ONE, 100),
-    "publish 256 bytes": Workload(Load("pipeline", 400_000), ONE, PUBLISHERS),
-    "publish 1 KiB": Workload(Load("pipeline", 150_000, size=1024), ONE, PUBLISHERS),
-    "publish 16 KiB": Workload(Load("pipeline", 10_000, size=16_384), ONE, PUBLISHERS),
-    "publish 64 KiB": Workload(Load("pipeline", 2_500, size=65_536), ONE, PUBLISHERS),
+    "events, 3 replicas, only we sync, 12 partitions": _events(THREE_DEFAULT, 12),
+    "events, 3 replicas, only we sync, 100 partitions": _events(THREE_DEFAULT, 100),
+    "events, 3 replicas, only we sync, 100 partitions, 1 group": _events(THREE_DEFAULT, 100, 1),
+    "events, 3 replicas, only we sync, 100 partitions, 5 groups": _events(THREE_DEFAULT, 100, 5),
+    "events, 3 replicas, both sync, 12 partitions": _events(THREE_DURABLE, 12),
+    "events, 1 server, 12 partitions": _events(ONE, 12),
+    "events, 1 server, 100 partitions": _events(ONE, 100),
+    "publish 256 bytes": Workload(Load("pipeline", 1), ONE, PUBLISHERS),
+    "publish 1 KiB": Workload(Load("pipeline", 1, size=1024), ONE, PUBLISHERS),
+    "publish 16 KiB": Workload(Load("pipeline", 1, size=16_384), ONE, PUBLISHERS),
+    "publish 64 KiB": Workload(Load("pipeline", 1, size=65_536), ONE, PUBLISHERS),
     "replay 256 bytes": Workload(
         Load("replay", 1_000_000), ONE, ("library", "batches", "kafka", "jetstream")
     ),
-    "3 replicas with syncs, 256 bytes": Workload(Load("pipeline", 150_000), THREE_DURABLE, PUBLISHERS),
+    "3 replicas with syncs, 256 bytes": Workload(Load("pipeline", 1), THREE_DURABLE, PUBLISHERS),
 }
 
 
@@ -91,61 +101,58 @@ def _median(turns: list[Result], figure: str) -> float:
     return statistics.median(getattr(each, figure) for each in turns)
 
 
-def is_steady(turns: list[Result]) -> bool:
-    """Return whether the last turns were neither faster nor cheaper than those before them."""
-    if len(turns) < 2 * STEADY_TURNS:
-        return False
-    before, last = turns[-2 * STEADY_TURNS : -STEADY_TURNS], turns[-STEADY_TURNS:]
-    faster = _median(last, "rate") / _median(before, "rate")
-    cheaper = _median(before, "server_cpu_us") / _median(last, "server_cpu_us")
-    return max(faster, cheaper) < STEADY_GAIN
-
-
 def _send_small_requests(runner: Runner, kafka: Deployment, mode: str) -> None:
     """Make the JVM compile the code that runs once per request, which large batches call too rarely."""
     flags = {"system": "kafka", "prefix": mode, "window": 10, "fetch-bytes": 1}
+    flags["seconds"] = SMALL_REQUEST_SECONDS * len(kafka.servers) * runner.options.share
     with connected(kafka, [runner.go_load], Load(mode, 2_000), flags) as send:
-        deadline = time.monotonic() + SMALL_REQUEST_SECONDS * len(kafka.servers) * runner.options.share
-        while time.monotonic() < deadline:
-            send()
+        send()
 
 
-def _warm_jvm(kafka: Callable[[], Result]) -> None:
-    turns: list[Result] = []
-    while not is_steady(turns):
-        turns += take_turns({"kafka": kafka}, 1, sync=True)["kafka"]
-    progress(f"warming Kafka: {' '.join(f'{each.rate:,.0f}' for each in turns)}")
-
-
-def _connect(
-    runner: Runner, workload: Workload, key: str, servers: Deployment
-) -> AbstractContextManager[Callable[[], Result]]:
+def _turn(runner: Runner, workload: Workload, key: str, servers: Deployment) -> Result:
+    """Run one turn on a new stream, and return when its files are gone."""
     system, load = SYSTEMS[key], workload.load
-    messages = int(load.messages * system.share) if load.size <= 1024 else load.messages
     window = PRODUCER_WINDOW if load.mode == "events" else min(WINDOW_MESSAGES, WINDOW_BYTES // load.size)
     flags = {
         **system.flags,
-        "prefix": f"{key}-{load.mode}-{load.size}-{workload.partitions}-{workload.groups}-",
+        "prefix": f"turn-{uuid.uuid4().hex[:8]}-",
         "partitions": workload.partitions,
         "groups": workload.groups,
         "window": window,
+        "flush": workload.settings.others_sync,
+        "seconds": TURN_SECONDS * runner.options.share,
     }
     if system.has_nats_subscriber:
         flags["subscriber"] = servers.nats[0].address
     program = [runner.go_load, "--direct", "--delete"]
-    return connected(servers, program, replace(load, messages=runner.share(messages)), flags)
+    stored = servers.stored_bytes()
+    with connected(servers, program, replace(load, messages=runner.share(load.messages)), flags) as run_load:
+        os.sync()  # so that no system pays for earlier writes and deletions
+        result = run_load()
+    servers.wait_until_shrunk(stored + INTERNAL_BYTES)
+    return result
+
+
+def first_warm_turn(title: str, turn: Callable[[], Result]) -> Result:
+    """Repeat a turn for as long as a JVM is still compiling. Other servers need only one."""
+    for _ in range(MAX_COLD_TURNS):
+        result = turn()
+        compiling = result.compiler_cpu_us / result.server_cpu_us
+        note = f", {compiling:.0%} of the CPU time for compiling" if compiling else ""
+        progress(f"{title}: {result.rate:,.0f} messages/s{note}")
+        if compiling <= WARM_COMPILER_SHARE:
+            return result
+    raise BenchError(f"the JVM is still compiling after {MAX_COLD_TURNS} turns; try a larger --share")
 
 
 def _compare(runner: Runner, workload: Workload, running: Mapping[str, Deployment]) -> Turns:
-    with ExitStack() as stack:
-        runs = {
-            key: stack.enter_context(_connect(runner, workload, key, running[SYSTEMS[key].server]))
-            for key in workload.systems
-        }
-        if kafka := next((runs[key] for key in KAFKA if key in runs), None):
-            _warm_jvm(kafka)
-        take_turns(runs, 1, sync=True)  # to warm up
-        return take_turns(runs, runner.options.turns, sync=True)
+    # Kafka goes first, so that its cold turns do not come between the turns that are compared.
+    runs = {}
+    for key in sorted(workload.systems, key=lambda key: key not in KAFKA):
+        turn = partial(_turn, runner, workload, key, running[SYSTEMS[key].server])
+        runs[key] = partial(first_warm_turn, SYSTEMS[key].title, turn)
+    turns = take_turns(runs, runner.options.turns)
+    return {key: turns[key] for key in workload.systems}
 
 
 def rows(name: str, turns: Turns) -> Iterator[list[str]]:
@@ -166,8 +173,15 @@ def rows(name: str, turns: Turns) -> Iterator[list[str]]:
         yield ["" if number else name, SYSTEMS[key].title, *figures]
 
 
+def _server_settings(workload: Workload) -> Settings:
+    """Only JetStream needs other servers to sync. Kafka can keep its warm JVMs."""
+    return replace(
+        workload.settings, others_sync=workload.settings.others_sync and "jetstream" in workload.systems
+    )
+
+
 def _all_rows(runner: Runner, workloads: Mapping[str, Workload]) -> Iterator[list[str]]:
-    for settings, neighbours in itertools.groupby(workloads.items(), lambda item: item[1].settings):
+    for settings, neighbours in itertools.groupby(workloads.items(), lambda item: _server_settings(item[1])):
         group = dict(neighbours)
         servers = {SYSTEMS[key].server for workload in group.values() for key in workload.systems}
         with ExitStack() as stack:

@@ -8,14 +8,12 @@
 package main
 
 import (
-	"bufio"
 	"context"
 	"crypto/rand"
 	"flag"
 	"fmt"
 	"log"
-	"os"
-	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -35,10 +33,12 @@ var (
 	headerValue = []byte("eu-west")
 )
 
+// An eventProducer publishes messages with key(0), key(1) and so on, and returns their number when all are acked.
+type eventProducer func(key func(int) []byte, value []byte, count int) int
+
 type eventClient interface {
 	client
-	// producer returns a function that publishes a message for each key, and returns when all are acked.
-	producer(stream string, number int) func(keys [][]byte, value []byte)
+	producer(stream string, number int) eventProducer
 	// follow starts a reader of all partitions, which reports how many messages arrive until ctx ends.
 	follow(ctx context.Context, stream string, received func(int))
 	// join is like follow, with the only member of a new group.
@@ -52,11 +52,11 @@ func (c *stubsClient) dialBroker(stream string, number int) stubs.APIClient {
 	return dialStubs(fmt.Sprintf("%s:%d", broker.Host, broker.Port))
 }
 
-func (c *stubsClient) producer(stream string, number int) func([][]byte, []byte) {
+func (c *stubsClient) producer(stream string, number int) eventProducer {
 	server := c.dialBroker(stream, number)
-	return func(keys [][]byte, value []byte) {
-		publishBatches(server, stream, int32(stubs.PublishRequest_PARTITION_BY_KEY), len(keys), func(i int) *stubs.BatchMessage {
-			return &stubs.BatchMessage{Key: keys[i], Value: value, Headers: map[string][]byte{headerName: headerValue}}
+	return func(key func(int) []byte, value []byte, count int) int {
+		return publishBatches(server, stream, int32(stubs.PublishRequest_PARTITION_BY_KEY), count, func(i int) *stubs.BatchMessage {
+			return &stubs.BatchMessage{Key: key(i), Value: value, Headers: map[string][]byte{headerName: headerValue}}
 		})
 	}
 }
@@ -98,15 +98,16 @@ func (c *stubsClient) join(ctx context.Context, stream string, number int, recei
 	}()
 }
 
-func (kafkaClient) producer(topic string, _ int) func([][]byte, []byte) {
+func (kafkaClient) producer(topic string, _ int) eventProducer {
 	own := connectKafka()
-	return func(keys [][]byte, value []byte) {
-		for _, key := range keys {
+	return func(key func(int) []byte, value []byte, count int) (sent int) {
+		for ; goesOn(sent, count); sent++ {
 			headers := []kgo.RecordHeader{{Key: headerName, Value: headerValue}}
-			own.Produce(background, &kgo.Record{Topic: topic, Key: key, Value: value, Headers: headers},
+			own.Produce(background, &kgo.Record{Topic: topic, Key: key(sent), Value: value, Headers: headers},
 				func(_ *kgo.Record, err error) { check(err) })
 		}
 		check(own.Flush(background))
+		return sent
 	}
 }
 
@@ -119,7 +120,7 @@ func (kafkaClient) join(ctx context.Context, topic string, _ int, received func(
 }
 
 func pollKafka(ctx context.Context, topic string, received func(int), options ...kgo.Opt) {
-	consumer := must(kgo.NewClient(append(options, kgo.SeedBrokers(*address), kgo.ConsumeTopics(topic))...))
+	consumer := must(kgo.NewClient(append(options, kgo.SeedBrokers(*address), promptMetadata, kgo.ConsumeTopics(topic))...))
 	go func() {
 		defer consumer.Close()
 		for fetches := consumer.PollFetches(ctx); ctx.Err() == nil; fetches = consumer.PollFetches(ctx) {
@@ -137,41 +138,39 @@ func measureEvents() {
 	value := make([]byte, *size)
 	rand.Read(value)
 	each := max(1, *messages / *clients)
-	total := each * *clients
-	keys := make([][]byte, total)
+	keys := make([][]byte, eventKeys)
 	for i := range keys {
-		keys[i] = fmt.Appendf(nil, "user-%06d", i%eventKeys)
+		keys[i] = fmt.Appendf(nil, "user-%06d", i)
 	}
-	producers := make([]func([][]byte, []byte), *clients)
+	producers := make([]eventProducer, *clients)
 	for number := range producers {
 		producers[number] = c.producer(stream, number)
 	}
-	var unread sync.WaitGroup
+	var unread atomic.Int64
 	reading, stopReading := context.WithCancel(background)
-	received := func(count int) { unread.Add(-count) }
+	received := func(count int) { unread.Add(-int64(count)) }
 	if *groups == 0 {
 		c.follow(reading, stream, received)
 	}
 	for number := range *groups {
 		c.join(reading, stream, number, received)
 	}
-	turn := func() float64 {
+	turn := func() int {
 		defer time.AfterFunc(turnTimeout, func() { log.Fatal("not all events were acked and read") }).Stop()
-		var unacked sync.WaitGroup
-		unread.Add(total * max(1, *groups))
-		start := time.Now()
-		for number, publish := range producers {
-			unacked.Go(func() { publish(keys[number*each:][:each], value) })
+		sent := sumOfClients(func(number int) int {
+			return producers[number](func(i int) []byte { return keys[(number*each+i)%eventKeys] }, value, each)
+		})
+		for unread.Add(int64(sent * max(1, *groups))); unread.Load() > 0; {
+			time.Sleep(time.Millisecond)
 		}
-		unacked.Wait()
-		unread.Wait()
-		return float64(total) / time.Since(start).Seconds()
+		if unread.Load() < 0 {
+			log.Fatal("more events were read than published")
+		}
+		return awaitCopies(sent)
 	}
 	turn() // opens the connections
 	fmt.Println("ready")
-	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
-		fmt.Println(turn())
-	}
+	answerWithTurns(turn)
 	stopReading()
 	if *cleanUp {
 		c.delete(stream)

@@ -1,7 +1,7 @@
 // Load from the usual Go clients: go-liftbridge for Liftbridge, nats.go for JetStream, and those of batches.go.
 //
 // It connects, creates the streams and prints "ready". For each line on standard input, it then runs the workload and
-// prints the messages per second. python_load.py has the same interface.
+// prints the messages per second and the number of messages. python_load.py has the same interface, apart from -seconds.
 //
 // The mode "steady" is for latency.py. It publishes all the time, and answers each line with the median and the 99th
 // percentile of the milliseconds to an ack since the previous line.
@@ -19,6 +19,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -40,6 +41,7 @@ var (
 	clients  = flag.Int("clients", 1, "connections")
 	streams  = flag.Int("streams", 1, "streams, which each publisher uses in rotation")
 	messages = flag.Int("messages", 10000, "messages of all clients together")
+	seconds  = flag.Float64("seconds", 0, "for which a turn goes on, even if that takes more than -messages")
 	size     = flag.Int("size", 256, "bytes of a value")
 	replicas = flag.Int("replicas", 1, "replicas of each stream")
 	secrets  = flag.String("secrets", "", "directory with ca.pem, client.pem and client.key; switches on TLS")
@@ -54,8 +56,8 @@ type client interface {
 
 // A batchClient is used only in the modes pipeline and replay.
 type batchClient interface {
-	// publishAll returns when all messages are acked.
-	publishAll(stream string, value []byte, count int)
+	// publishAll returns when all messages are acked, with their number (see goesOn).
+	publishAll(stream string, value []byte, count int) int
 }
 
 // A singleClient sends each message separately.
@@ -200,34 +202,69 @@ func createStreams(c client) {
 	}
 }
 
-func run(c client, mode string, first, count int) {
-	value := make([]byte, *size)
-	rand.Read(value)
-	if mode == "replay" {
-		c.replay(streamName(0), count)
-	} else if batches, ok := c.(batchClient); ok {
-		batches.publishAll(streamName(first), value, count)
-	} else {
-		publishSingly(c.(singleClient), mode, value, first, count)
+// hasTimeLeft is true during the first -seconds of a turn. It is cheaper than reading the clock for each message.
+var hasTimeLeft atomic.Bool
+
+// goesOn reports whether a client that has handled done of its count messages continues.
+func goesOn(done, count int) bool { return done < count || hasTimeLeft.Load() }
+
+// answerWithTurns runs a turn for each line on standard input. A turn returns the number of its messages.
+func answerWithTurns(turn func() int) {
+	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
+		start := time.Now()
+		if *seconds > 0 {
+			hasTimeLeft.Store(true)
+			time.AfterFunc(time.Duration(*seconds*float64(time.Second)), func() { hasTimeLeft.Store(false) })
+		}
+		count := turn()
+		fmt.Println(float64(count)/time.Since(start).Seconds(), count)
 	}
 }
 
-func publishSingly(c singleClient, mode string, value []byte, first, count int) {
-	var done sync.WaitGroup
+// sumOfClients calls work for all clients at once, and adds up the results.
+func sumOfClients(work func(number int) int) int {
+	var running sync.WaitGroup
+	var sum atomic.Int64
+	for number := range *clients {
+		running.Go(func() { sum.Add(int64(work(number))) })
+	}
+	running.Wait()
+	return int(sum.Load())
+}
+
+// run returns the number of messages that it has published or read.
+func run(c client, mode string, first, count int) (done int) {
+	value := make([]byte, *size)
+	rand.Read(value)
+	if mode == "replay" {
+		for ; goesOn(done, count); done += count {
+			c.replay(streamName(0), count)
+		}
+		return done
+	}
+	if batches, ok := c.(batchClient); ok {
+		return awaitCopies(batches.publishAll(streamName(first), value, count))
+	}
+	return publishSingly(c.(singleClient), mode, value, first, count)
+}
+
+func publishSingly(c singleClient, mode string, value []byte, first, count int) (sent int) {
+	var unacked sync.WaitGroup
 	switch mode {
 	case "wait":
-		for i := range count {
-			c.publish(streamName(first+i), value)
+		for ; goesOn(sent, count); sent++ {
+			c.publish(streamName(first+sent), value)
 		}
 	case "pipeline":
 		slots := make(chan struct{}, *window)
-		done.Add(count)
-		for i := range count {
+		for ; goesOn(sent, count); sent++ {
 			slots <- struct{}{}
-			c.pipeline(streamName(first+i), value, func() { <-slots; done.Done() })
+			unacked.Add(1)
+			c.pipeline(streamName(first+sent), value, func() { <-slots; unacked.Done() })
 		}
 	}
-	done.Wait()
+	unacked.Wait()
+	return sent
 }
 
 // publishSteadily counts a latency from the time at which the message was due, so a stall cannot hide itself.
@@ -289,15 +326,9 @@ func measure() {
 		publishSteadily(connected[0].(singleClient))
 		return
 	}
-	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
-		var running sync.WaitGroup
-		start := time.Now()
-		for number, c := range connected {
-			running.Go(func() { run(c, *mode, number, each) })
-		}
-		running.Wait()
-		fmt.Println(float64(each**clients) / time.Since(start).Seconds())
-	}
+	answerWithTurns(func() int {
+		return sumOfClients(func(number int) int { return run(connected[number], *mode, number, each) })
+	})
 	if *cleanUp {
 		for _, name := range streamNames {
 			connected[0].delete(name)

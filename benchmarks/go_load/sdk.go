@@ -47,15 +47,16 @@ func (c sdkClient) newProducer(stream string) *liftbridge.Producer {
 
 func checkAck(_ liftbridge.Ack, err error) { check(err) }
 
-func (c sdkClient) publishAll(stream string, value []byte, count int) {
+func (c sdkClient) publishAll(stream string, value []byte, count int) (sent int) {
 	if c.producers[stream] == nil {
 		c.producers[stream] = c.newProducer(stream)
 	}
 	producer := c.producers[stream]
-	for range count {
+	for ; goesOn(sent, count); sent++ {
 		check(producer.Produce(background, liftbridge.Message{Value: value}, checkAck))
 	}
 	check(producer.Flush(background))
+	return sent
 }
 
 func (c sdkClient) replay(stream string, count int) {
@@ -69,14 +70,15 @@ func (c sdkClient) replay(stream string, count int) {
 	}))
 }
 
-func (sdkClient) producer(stream string, _ int) func([][]byte, []byte) {
+func (sdkClient) producer(stream string, _ int) eventProducer {
 	own := connectSDK().newProducer(stream)
-	return func(keys [][]byte, value []byte) {
-		for _, key := range keys {
+	return func(key func(int) []byte, value []byte, count int) (sent int) {
+		for ; goesOn(sent, count); sent++ {
 			headers := liftbridge.Headers{{Key: headerName, Value: headerValue}}
-			check(own.Produce(background, liftbridge.Message{Key: key, Value: value, Headers: headers}, checkAck))
+			check(own.Produce(background, liftbridge.Message{Key: key(sent), Value: value, Headers: headers}, checkAck))
 		}
 		check(own.Flush(background))
+		return sent
 	}
 }
 
