@@ -511,11 +511,9 @@ class Nats:
             old.unlink()
         if self.port < 0:
             self.port = free_port()
-        file = self.directory / "nats-server.conf"
-        file.write_text(f"host: 127.0.0.1\nport: {self.port}\nports_file_dir: {ports}\n{self.config}\n")
-        self.process = subprocess.Popen(
-            [str(self.program), "-c", str(file)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-        )
+        file = self._write_config(self.config)
+        with (self.directory / "nats-server.log").open("w") as log:
+            self.process = subprocess.Popen([str(self.program), "-c", str(file)], stdout=log, stderr=log)
         found = until(
             lambda: [path for path in ports.iterdir() if path.stat().st_size],
             START_SECONDS,
@@ -524,6 +522,19 @@ class Nats:
         )
         self.port = int(yaml.safe_load(found[0].read_text())["nats"][0].rpartition(":")[2])
         return self
+
+    def reload(self, config: str) -> None:
+        """Give the running server another configuration, and wait until that is in force."""
+        log, done = self.directory / "nats-server.log", "Reloaded server configuration"
+        before = log.read_text().count(done)
+        self._write_config(config)
+        self.process.send_signal(signal.SIGHUP)
+        until(lambda: log.read_text().count(done) > before, describe=log.read_text)
+
+    def _write_config(self, config: str) -> Path:
+        file, ports = self.directory / "nats-server.conf", self.directory / "ports"
+        file.write_text(f"host: 127.0.0.1\nport: {self.port}\nports_file_dir: {ports}\n{config}\n")
+        return file
 
     def stop(self, number: int = signal.SIGKILL) -> None:
         """End it, at once unless another signal is given."""

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import re
-import signal
 import socket
 import uuid
 from contextlib import asynccontextmanager, contextmanager
@@ -147,14 +146,6 @@ class Peer:
                 self.heard += data
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             pass
-
-
-def reload(nats, config):
-    """Give a running nats-server another configuration. It takes effect a moment later."""
-    file = nats.directory / "nats-server.conf"
-    ports = nats.directory / "ports"
-    file.write_text(f"host: 127.0.0.1\nport: {nats.port}\nports_file_dir: {ports}\n{config}\n")
-    nats.process.send_signal(signal.SIGHUP)
 
 
 async def wait_routed(receiver, servers):

@@ -4,7 +4,6 @@ from functools import partial
 
 import pytest
 from harness import Server
-from nats_connections import reload
 from operating import Operator
 from servers import NO_FAILOVER, Servers, until
 
@@ -108,7 +107,7 @@ def test_revoked_subjects_are_reported_and_the_streams_still_exist(tmp_path):
     servers.nats.config = permitting('{ allow: ">" }')
     with servers, sync.connect(servers[0].address) as client:
         client.create_stream("orders", partitions=2)
-        reload(servers.nats, permitting('{ deny: "orders.0" }'))
+        servers.nats.reload(permitting('{ deny: "orders.0" }'))
         (notice,) = until(lambda: notices(servers[0]))
         assert "liftbridge stream edit orders --no-nats-zero-suffix" in notice
         assert client.publish("orders", b"x", partition=0).offset == 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from calls import TIMEOUT, create, publish
 from cli_support import cli
-from nats_connections import reload
 from operating import Operator
 from ports import free_port
 from servers import NO_FAILOVER, Servers, until
@@ -38,7 +37,7 @@ def table(server, *command: str, status: int = 0) -> dict[str, list[str]]:
 
 def test_any_server_reports_partitions_without_messages_from_nats(two):
     name = create(two[0].api(), "audit", subject="secret.audit", partitions=2, group="workers")
-    reload(two.nats, NATS.replace("other.>", "secret.>"))
+    two.nats.reload(NATS.replace("other.>", "secret.>"))
     for operator in map(Operator, two.all):
         until(lambda operator=operator: len(operator.DescribeStreams(streams=[name]).problems) == 2)
     (status,) = cli(two[0], "cluster", "status", "--json", status=10).documents

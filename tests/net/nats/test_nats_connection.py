@@ -24,7 +24,6 @@ from nats_connections import (
     connected,
     publish,
     refusing,
-    reload,
     running,
     start,
 )
@@ -703,7 +702,7 @@ async def test_changed_maximum_payload_is_noticed(tmp_path, log):
         async with connected(nats.url) as connection, trio.open_nursery() as watch:
             watch.start_soon(connection.payload_limit.run)
             for limit in (8192, 1024):
-                reload(nats, f"max_payload: {limit}")
+                nats.reload(f"max_payload: {limit}")
                 with trio.fail_after(SECONDS):
                     while connection.max_payload != limit:
                         connection.payload_limit._polled_at = -math.inf

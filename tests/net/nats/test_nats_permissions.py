@@ -1,14 +1,11 @@
 """A server continues when its NATS user loses and regains permissions, and says why a publish is refused."""
 
-import json
 import re
-import socket
 
 import grpc
 import pytest
 from calls import NatsClient
 from harness import Nats, Server
-from nats_connections import reload
 from queue_calls import problems
 from servers import until
 
@@ -44,9 +41,9 @@ def test_publishing_continues_when_its_permission_returns(tmp_path, subject, nee
         api = server.api()
         api.CreateStream(api_pb2.CreateStreamRequest(name="orders", subject="shop.orders"), timeout=SECONDS)
         assert publish(api, b"before") == 0
-        reload(nats, denied(subject))
+        nats.reload(denied(subject))
         server.wait_log("NATS does not deliver")
-        reload(nats, denied("x"))
+        nats.reload(denied("x"))
         # The acks of internal streams have another subscription, which NATS may accept one round earlier.
         until(lambda: re.search(f"NATS delivers again: .*{needed}", server.log), describe=lambda: server.log)
         assert publish(api, b"after") == 1
@@ -103,7 +100,7 @@ def test_refused_publish_fails_with_the_cause(tmp_path):
             ("works", ""),
             ("works", ""),
         ]
-        reload(nats, denied("x"))
+        nats.reload(denied("x"))
         until(lambda: publish(api, b"after") == 0)
 
 
@@ -112,8 +109,7 @@ def test_first_message_above_a_lowered_limit_is_refused_with_the_cause(tmp_path)
         with Server(tmp_path / "server", {"nats.servers": [nats.url]}, embedded=False) as server:
             api = server.api()
             create_in_group(api, "orders", "orders")
-            reload(nats, "max_payload: 8192")
-            until(lambda: max_payload(nats) == 8192)
+            nats.reload("max_payload: 8192")
             request = api_pb2.PublishRequest(stream="orders", value=b"x" * 9000)
             code, text = outcome(api.Publish, request)
             assert code == grpc.StatusCode.UNKNOWN
@@ -133,7 +129,7 @@ def test_refused_copies_are_reported_and_wait_for_the_permission(tmp_path):
         values = [b"first", b"second"]
         assert [publish(api, value) for value in values] == [0, 1]
         until(lambda: "publish copies to 'shop.orders'" in problems(api, "nats_refused"))
-        reload(nats, denied("x"))
+        nats.reload(denied("x"))
         assert [
             api_pb2.Message.FromString(arrived.get(timeout=SECONDS).data[8:]).value for _ in values
         ] == values
@@ -149,13 +145,7 @@ def test_copy_above_a_lowered_limit_is_reported_as_lost(tmp_path):
         api = server.api()
         api.CreateStream(api_pb2.CreateStreamRequest(name="orders", subject="orders"), timeout=SECONDS)
         arrived = subscriber.subscribe("orders")
-        reload(nats, "max_payload: 8192")
-        until(lambda: max_payload(nats) == 8192)
+        nats.reload("max_payload: 8192")
         assert [publish(api, value) for value in (b"x" * 9000, b"after")] == [0, 1]
         assert api_pb2.Message.FromString(arrived.get(timeout=SECONDS).data[8:]).value == b"after"
         until(lambda: re.search("offset 0 to 0: .*max_payload", problems(api, "nats_copies_lost")))
-
-
-def max_payload(nats):
-    with socket.create_connection(("127.0.0.1", nats.port), timeout=SECONDS) as stream:
-        return json.loads(stream.makefile("rb").readline()[5:])["max_payload"]

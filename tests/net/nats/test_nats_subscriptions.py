@@ -2,7 +2,7 @@
 
 import pytest
 import trio
-from nats_connections import SECONDS, Inbox, Peer, connected, publish, reload, start
+from nats_connections import SECONDS, Inbox, Peer, connected, publish, start
 
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.subscriber import NatsPermissionError
@@ -63,7 +63,7 @@ async def test_subscription_revoked_by_a_reload_is_restored(tmp_path, log):
             assert connection.subscriptions.missing == {}
             assert connection.subscriptions.refusals == 0
 
-            reload(nats, allowed_but("a"))
+            nats.reload(allowed_but("a"))
             await changes.wait("", reason("a"))
             in_group = f'Permissions Violation for Subscription to "a" using queue "group"; {ADVICE}'
             await of_group.wait("", in_group)
@@ -72,7 +72,7 @@ async def test_subscription_revoked_by_a_reload_is_restored(tmp_path, log):
             await log.wait("NATS does not deliver 'a': Permissions .*; asking again until it does$")
             await check_delivered_once(connection, "b", other)
 
-            reload(nats, allowed_but("x"))
+            nats.reload(allowed_but("x"))
             await changes.wait("", reason("a"), "")
             await of_group.wait("", in_group, "")
             await log.wait("NATS delivers again: 'a'")
@@ -90,7 +90,7 @@ async def test_refused_subscription_is_retried(tmp_path):
             sid = await connection.subscriptions.subscribe("a", inbox.sink, on_change=changes)
             assert changes.told == [reason("a")]
             assert connection.subscriptions.missing == {"a": reason("a")}
-            reload(nats, allowed_but("x"))
+            nats.reload(allowed_but("x"))
             await changes.wait(reason("a"), "")
             await check_delivered_once(connection, "a", inbox)
             connection.subscriptions.unsubscribe(sid)
@@ -111,7 +111,7 @@ async def test_permission_changes_during_an_outage_apply(tmp_path):
             await changes.wait("", reason("a"))
             await others.wait(reason("b"), "")
             assert connection.subscriptions.missing == {"a": reason("a")}
-            reload(nats, allowed_but("x"))
+            nats.reload(allowed_but("x"))
             await changes.wait("", reason("a"), "")
             with trio.fail_after(SECONDS):
                 while connection.subscriptions.missing:
@@ -183,11 +183,11 @@ async def test_many_refused_subscriptions_are_logged_in_one_line(tmp_path, log):
             async with trio.open_nursery() as together:
                 for number in range(1000):
                     together.start_soon(connection.subscriptions.subscribe, f"a.{number}", inbox.sink)
-            reload(nats, allowed_but("a.*"))
+            nats.reload(allowed_but("a.*"))
             with trio.fail_after(SECONDS):
                 while len(connection.subscriptions.missing) < 1000:
                     await trio.sleep(0.01)
-            reload(nats, allowed_but("x"))
+            nats.reload(allowed_but("x"))
             with trio.fail_after(SECONDS):
                 while connection.subscriptions.missing:
                     await trio.sleep(0.01)
@@ -203,9 +203,9 @@ async def test_subscriptions_return_with_a_restored_user(tmp_path, log):
         async with connected(nats.url, credentials=LOGIN) as connection:
             inbox, changes = Inbox(), Changes()
             await connection.subscriptions.subscribe("a", inbox.sink, on_change=changes)
-            reload(nats, "authorization { users: [{ user: other, password: p }] }")
+            nats.reload("authorization { users: [{ user: other, password: p }] }")
             await log.wait("no NATS yet.*Authorization Violation")
-            reload(nats, allowed_but("x"))
+            nats.reload(allowed_but("x"))
             with trio.fail_after(SECONDS):
                 await connection.wait_connected()
             await check_delivered_once(connection, "a", inbox)

@@ -22,7 +22,6 @@ from calls import (
 )
 from chaos.proxy import Proxies
 from harness import Nats, Server, freeze, run_command
-from nats_connections import reload
 from rounds import soak
 from secured import Files
 
@@ -260,7 +259,7 @@ def test_copies_that_nats_refuses_stay_owed(tmp_path):
             api, arrived = server.api(), nats.subscribe("s")
             assert len(publish_many(api, create(api, "s"), numbered(10))) == 10
             until(lambda: "does not permit this server to publish copies to 's'" in status_of(server))
-            reload(shared, users.format(""))
+            shared.reload(users.format(""))
             assert values_of(seen(arrived, 10)) == numbered(10)
             until(lambda: "does not permit" not in status_of(server))
 
@@ -270,7 +269,7 @@ def test_copy_above_a_lowered_max_payload_is_reported_and_later_ones_follow(tmp_
         with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
             api, arrived = server.api(), nats.subscribe("s")
             create(api, "s")
-            reload(shared, "max_payload: 1000")
+            shared.reload("max_payload: 1000")
             assert len(publish_many(api, "s", [bytes(2000), b"small"])) == 2
             assert values_of(seen(arrived, 1)) == [b"small"]
             until(lambda: "s/0 from offset 0 to 0: NATS cannot carry" in status_of(server))

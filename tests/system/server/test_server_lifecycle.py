@@ -18,7 +18,6 @@ import pytest
 from calls import TIMEOUT, NatsClient, drain, subscribe, until
 from harness import Api, Nats, Server, freeze, run_command, start_command
 from lonely_leader import create_uncommitted
-from nats_connections import reload
 from operating import Operator
 from ports import free_port
 
@@ -225,7 +224,7 @@ def test_missing_nats_permission_is_reported(make, tmp_path):
         api = server.api()
         create(api, "secret", group="workers")  # only its messages pass through NATS
         create(api, "orders")
-        reload(nats, deny.format('"shop.secret", "shop.orders"'))
+        nats.reload(deny.format('"shop.secret", "shop.orders"'))
         until(lambda: len(Operator(server).Status().troubled) == 2)
         for timeout in (None, 10):  # whether an ack is waited for or not
             request = api_pb2.PublishRequest(stream="secret")

@@ -27,7 +27,6 @@ from calls import (
 )
 from harness import Nats, Server, freeze
 from lonely_leader import create_uncommitted
-from nats_connections import reload
 
 from liftbridge import client as lc
 from liftbridge.client._publish.partitioners import partition_of_key
@@ -560,12 +559,6 @@ def test_message_above_the_nats_limit_is_refused(small):
     assert (second.ack.offset, second.correlationId) == (0, "small")
 
 
-def max_payload(nats):
-    """What nats-server tells a new connection."""
-    with NatsClient(nats.url) as client:
-        return client.connection.max_payload
-
-
 @pytest.mark.parametrize("way", ["Publish", "PublishAsync"])
 def test_raised_limit_of_nats_counts_for_the_next_message(tmp_path, way):
     with (
@@ -574,8 +567,7 @@ def test_raised_limit_of_nats_counts_for_the_next_message(tmp_path, way):
     ):
         api = server.api()
         request = PublishRequest(stream=create(api), value=b"x" * 2 * MAX_PAYLOAD)
-        reload(nats, f"max_payload: {10 * MAX_PAYLOAD}")
-        until(lambda: max_payload(nats) == 10 * MAX_PAYLOAD)
+        nats.reload(f"max_payload: {10 * MAX_PAYLOAD}")
         if way == "Publish":
             assert api.Publish(request, timeout=TIMEOUT).ack.offset == 0
         else:

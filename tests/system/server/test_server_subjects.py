@@ -8,7 +8,6 @@ from contextlib import contextmanager
 import pytest
 from calls import NatsClient, create, fresh, publish, publish_by_nats, read_all, until
 from harness import TIMEOUT, Nats, Server
-from nats_connections import reload
 from ports import free_port
 
 from liftbridge.client import InvalidArgumentError, sync
@@ -268,12 +267,12 @@ def test_subjects_survive_refusals_and_restarts(tmp_path):
                 return client.cluster.streams(["s"])["s"].partitions[0].problem
 
             client.create_stream("s", ["a", "b", "c.*"])
-            reload(nats, users("b"))
+            nats.reload(users("b"))
             assert "NATS does not deliver 'b'" in until(problem).reason
             client.publish("s", b"end")  # the first subject works
             client.cluster.edit_stream("s", add_subjects="c.>")
             nats.config = users("nothing")
-            reload(nats, nats.config)
+            nats.reload(nats.config)
             until(lambda: problem() is None)
             nats.stop()
             until(problem)
