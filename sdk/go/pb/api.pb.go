@@ -203,18 +203,22 @@ const (
 	ActivityStreamOp_SET_STREAM_READONLY  ActivityStreamOp = 4
 	ActivityStreamOp_JOIN_CONSUMER_GROUP  ActivityStreamOp = 5
 	ActivityStreamOp_LEAVE_CONSUMER_GROUP ActivityStreamOp = 6
+	ActivityStreamOp_PURGE_STREAM         ActivityStreamOp = 1001
+	ActivityStreamOp_EDIT_STREAM          ActivityStreamOp = 1002
 )
 
 // Enum value maps for ActivityStreamOp.
 var (
 	ActivityStreamOp_name = map[int32]string{
-		0: "CREATE_STREAM",
-		1: "DELETE_STREAM",
-		2: "PAUSE_STREAM",
-		3: "RESUME_STREAM",
-		4: "SET_STREAM_READONLY",
-		5: "JOIN_CONSUMER_GROUP",
-		6: "LEAVE_CONSUMER_GROUP",
+		0:    "CREATE_STREAM",
+		1:    "DELETE_STREAM",
+		2:    "PAUSE_STREAM",
+		3:    "RESUME_STREAM",
+		4:    "SET_STREAM_READONLY",
+		5:    "JOIN_CONSUMER_GROUP",
+		6:    "LEAVE_CONSUMER_GROUP",
+		1001: "PURGE_STREAM",
+		1002: "EDIT_STREAM",
 	}
 	ActivityStreamOp_value = map[string]int32{
 		"CREATE_STREAM":        0,
@@ -224,6 +228,8 @@ var (
 		"SET_STREAM_READONLY":  4,
 		"JOIN_CONSUMER_GROUP":  5,
 		"LEAVE_CONSUMER_GROUP": 6,
+		"PURGE_STREAM":         1001,
+		"EDIT_STREAM":          1002,
 	}
 )
 
@@ -5908,6 +5914,8 @@ type ActivityStreamEvent struct {
 	SetStreamReadonlyOp  *SetStreamReadonlyOp   `protobuf:"bytes,7,opt,name=setStreamReadonlyOp,proto3" json:"setStreamReadonlyOp,omitempty"`
 	JoinConsumerGroupOp  *JoinConsumerGroupOp   `protobuf:"bytes,8,opt,name=joinConsumerGroupOp,proto3" json:"joinConsumerGroupOp,omitempty"`
 	LeaveConsumerGroupOp *LeaveConsumerGroupOp  `protobuf:"bytes,9,opt,name=leaveConsumerGroupOp,proto3" json:"leaveConsumerGroupOp,omitempty"`
+	PurgeStreamOp        *PurgeStreamOp         `protobuf:"bytes,1001,opt,name=purgeStreamOp,proto3" json:"purgeStreamOp,omitempty"`
+	EditStreamOp         *EditStreamOp          `protobuf:"bytes,1002,opt,name=editStreamOp,proto3" json:"editStreamOp,omitempty"`
 	unknownFields        protoimpl.UnknownFields
 	sizeCache            protoimpl.SizeCache
 }
@@ -6001,6 +6009,20 @@ func (x *ActivityStreamEvent) GetJoinConsumerGroupOp() *JoinConsumerGroupOp {
 func (x *ActivityStreamEvent) GetLeaveConsumerGroupOp() *LeaveConsumerGroupOp {
 	if x != nil {
 		return x.LeaveConsumerGroupOp
+	}
+	return nil
+}
+
+func (x *ActivityStreamEvent) GetPurgeStreamOp() *PurgeStreamOp {
+	if x != nil {
+		return x.PurgeStreamOp
+	}
+	return nil
+}
+
+func (x *ActivityStreamEvent) GetEditStreamOp() *EditStreamOp {
+	if x != nil {
+		return x.EditStreamOp
 	}
 	return nil
 }
@@ -6273,6 +6295,143 @@ func (x *SetStreamReadonlyOp) GetReadonly() bool {
 	return false
 }
 
+type PurgeStreamOp struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Stream        string                 `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	Partitions    []int32                `protobuf:"varint,2,rep,packed,name=partitions,proto3" json:"partitions,omitempty"`
+	BeforeOffsets []int64                `protobuf:"varint,3,rep,packed,name=beforeOffsets,proto3" json:"beforeOffsets,omitempty"` // for each of the partitions, the lowest offset that stays
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeStreamOp) Reset() {
+	*x = PurgeStreamOp{}
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[68]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeStreamOp) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeStreamOp) ProtoMessage() {}
+
+func (x *PurgeStreamOp) ProtoReflect() protoreflect.Message {
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[68]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeStreamOp.ProtoReflect.Descriptor instead.
+func (*PurgeStreamOp) Descriptor() ([]byte, []int) {
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{68}
+}
+
+func (x *PurgeStreamOp) GetStream() string {
+	if x != nil {
+		return x.Stream
+	}
+	return ""
+}
+
+func (x *PurgeStreamOp) GetPartitions() []int32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
+func (x *PurgeStreamOp) GetBeforeOffsets() []int64 {
+	if x != nil {
+		return x.BeforeOffsets
+	}
+	return nil
+}
+
+// Settings have the names that the Python client uses, such as retention_max_age.
+type EditStreamOp struct {
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Stream          string                 `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	ChangedSettings []string               `protobuf:"bytes,2,rep,name=changedSettings,proto3" json:"changedSettings,omitempty"`
+	ResetSettings   []string               `protobuf:"bytes,3,rep,name=resetSettings,proto3" json:"resetSettings,omitempty"` // these follow the server's configuration again
+	AddedSubjects   []string               `protobuf:"bytes,4,rep,name=addedSubjects,proto3" json:"addedSubjects,omitempty"`
+	RemovedSubjects []string               `protobuf:"bytes,5,rep,name=removedSubjects,proto3" json:"removedSubjects,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *EditStreamOp) Reset() {
+	*x = EditStreamOp{}
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[69]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EditStreamOp) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EditStreamOp) ProtoMessage() {}
+
+func (x *EditStreamOp) ProtoReflect() protoreflect.Message {
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[69]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EditStreamOp.ProtoReflect.Descriptor instead.
+func (*EditStreamOp) Descriptor() ([]byte, []int) {
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{69}
+}
+
+func (x *EditStreamOp) GetStream() string {
+	if x != nil {
+		return x.Stream
+	}
+	return ""
+}
+
+func (x *EditStreamOp) GetChangedSettings() []string {
+	if x != nil {
+		return x.ChangedSettings
+	}
+	return nil
+}
+
+func (x *EditStreamOp) GetResetSettings() []string {
+	if x != nil {
+		return x.ResetSettings
+	}
+	return nil
+}
+
+func (x *EditStreamOp) GetAddedSubjects() []string {
+	if x != nil {
+		return x.AddedSubjects
+	}
+	return nil
+}
+
+func (x *EditStreamOp) GetRemovedSubjects() []string {
+	if x != nil {
+		return x.RemovedSubjects
+	}
+	return nil
+}
+
 type JoinConsumerGroupOp struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	GroupId       string                 `protobuf:"bytes,1,opt,name=groupId,proto3" json:"groupId,omitempty"`
@@ -6284,7 +6443,7 @@ type JoinConsumerGroupOp struct {
 
 func (x *JoinConsumerGroupOp) Reset() {
 	*x = JoinConsumerGroupOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[68]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6296,7 +6455,7 @@ func (x *JoinConsumerGroupOp) String() string {
 func (*JoinConsumerGroupOp) ProtoMessage() {}
 
 func (x *JoinConsumerGroupOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[68]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6309,7 +6468,7 @@ func (x *JoinConsumerGroupOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinConsumerGroupOp.ProtoReflect.Descriptor instead.
 func (*JoinConsumerGroupOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{68}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *JoinConsumerGroupOp) GetGroupId() string {
@@ -6344,7 +6503,7 @@ type LeaveConsumerGroupOp struct {
 
 func (x *LeaveConsumerGroupOp) Reset() {
 	*x = LeaveConsumerGroupOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[69]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6356,7 +6515,7 @@ func (x *LeaveConsumerGroupOp) String() string {
 func (*LeaveConsumerGroupOp) ProtoMessage() {}
 
 func (x *LeaveConsumerGroupOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[69]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6369,7 +6528,7 @@ func (x *LeaveConsumerGroupOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveConsumerGroupOp.ProtoReflect.Descriptor instead.
 func (*LeaveConsumerGroupOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{69}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *LeaveConsumerGroupOp) GetGroupId() string {
@@ -6966,7 +7125,7 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\vcoordinator\x18\x03 \x01(\tR\vcoordinator\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\x04R\x05epoch\x12\x1b\n" +
 	"\binstance\x18\xe9\a \x01(\tR\binstance\"(\n" +
-	"&ReportConsumerGroupCoordinatorResponse\"\x80\x05\n" +
+	"&ReportConsumerGroupCoordinatorResponse\"\x89\x06\n" +
 	"\x13ActivityStreamEvent\x12\x12\n" +
 	"\x02id\x18\x01 \x01(\x04B\x020\x01R\x02id\x120\n" +
 	"\x02op\x18\x02 \x01(\x0e2 .liftbridge.sdk.ActivityStreamOpR\x02op\x12F\n" +
@@ -6976,7 +7135,9 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\x0eresumeStreamOp\x18\x06 \x01(\v2\x1e.liftbridge.sdk.ResumeStreamOpR\x0eresumeStreamOp\x12U\n" +
 	"\x13setStreamReadonlyOp\x18\a \x01(\v2#.liftbridge.sdk.SetStreamReadonlyOpR\x13setStreamReadonlyOp\x12U\n" +
 	"\x13joinConsumerGroupOp\x18\b \x01(\v2#.liftbridge.sdk.JoinConsumerGroupOpR\x13joinConsumerGroupOp\x12X\n" +
-	"\x14leaveConsumerGroupOp\x18\t \x01(\v2$.liftbridge.sdk.LeaveConsumerGroupOpR\x14leaveConsumerGroupOp\"H\n" +
+	"\x14leaveConsumerGroupOp\x18\t \x01(\v2$.liftbridge.sdk.LeaveConsumerGroupOpR\x14leaveConsumerGroupOp\x12D\n" +
+	"\rpurgeStreamOp\x18\xe9\a \x01(\v2\x1d.liftbridge.sdk.PurgeStreamOpR\rpurgeStreamOp\x12A\n" +
+	"\feditStreamOp\x18\xea\a \x01(\v2\x1c.liftbridge.sdk.EditStreamOpR\feditStreamOp\"H\n" +
 	"\x0eCreateStreamOp\x12\x16\n" +
 	"\x06stream\x18\x01 \x01(\tR\x06stream\x12\x1e\n" +
 	"\n" +
@@ -7000,7 +7161,19 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\n" +
 	"partitions\x18\x02 \x03(\x05R\n" +
 	"partitions\x12\x1a\n" +
-	"\breadonly\x18\x03 \x01(\bR\breadonly\"i\n" +
+	"\breadonly\x18\x03 \x01(\bR\breadonly\"m\n" +
+	"\rPurgeStreamOp\x12\x16\n" +
+	"\x06stream\x18\x01 \x01(\tR\x06stream\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x02 \x03(\x05R\n" +
+	"partitions\x12$\n" +
+	"\rbeforeOffsets\x18\x03 \x03(\x03R\rbeforeOffsets\"\xc6\x01\n" +
+	"\fEditStreamOp\x12\x16\n" +
+	"\x06stream\x18\x01 \x01(\tR\x06stream\x12(\n" +
+	"\x0fchangedSettings\x18\x02 \x03(\tR\x0fchangedSettings\x12$\n" +
+	"\rresetSettings\x18\x03 \x03(\tR\rresetSettings\x12$\n" +
+	"\raddedSubjects\x18\x04 \x03(\tR\raddedSubjects\x12(\n" +
+	"\x0fremovedSubjects\x18\x05 \x03(\tR\x0fremovedSubjects\"i\n" +
 	"\x13JoinConsumerGroupOp\x12\x18\n" +
 	"\agroupId\x18\x01 \x01(\tR\agroupId\x12\x1e\n" +
 	"\n" +
@@ -7031,7 +7204,7 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\n" +
 	"\x06LEADER\x10\x00\x12\a\n" +
 	"\x03ALL\x10\x01\x12\b\n" +
-	"\x04NONE\x10\x02*\xa9\x01\n" +
+	"\x04NONE\x10\x02*\xce\x01\n" +
 	"\x10ActivityStreamOp\x12\x11\n" +
 	"\rCREATE_STREAM\x10\x00\x12\x11\n" +
 	"\rDELETE_STREAM\x10\x01\x12\x10\n" +
@@ -7039,7 +7212,9 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\rRESUME_STREAM\x10\x03\x12\x17\n" +
 	"\x13SET_STREAM_READONLY\x10\x04\x12\x17\n" +
 	"\x13JOIN_CONSUMER_GROUP\x10\x05\x12\x18\n" +
-	"\x14LEAVE_CONSUMER_GROUP\x10\x062\x91\x10\n" +
+	"\x14LEAVE_CONSUMER_GROUP\x10\x06\x12\x11\n" +
+	"\fPURGE_STREAM\x10\xe9\a\x12\x10\n" +
+	"\vEDIT_STREAM\x10\xea\a2\x91\x10\n" +
 	"\x03API\x12[\n" +
 	"\fCreateStream\x12#.liftbridge.sdk.CreateStreamRequest\x1a$.liftbridge.sdk.CreateStreamResponse\"\x00\x12[\n" +
 	"\fDeleteStream\x12#.liftbridge.sdk.DeleteStreamRequest\x1a$.liftbridge.sdk.DeleteStreamResponse\"\x00\x12X\n" +
@@ -7077,7 +7252,7 @@ func file_liftbridge_sdk_api_proto_rawDescGZIP() []byte {
 }
 
 var file_liftbridge_sdk_api_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_liftbridge_sdk_api_proto_msgTypes = make([]protoimpl.MessageInfo, 79)
+var file_liftbridge_sdk_api_proto_msgTypes = make([]protoimpl.MessageInfo, 81)
 var file_liftbridge_sdk_api_proto_goTypes = []any{
 	(StartPosition)(0),                             // 0: liftbridge.sdk.StartPosition
 	(StopPosition)(0),                              // 1: liftbridge.sdk.StopPosition
@@ -7157,17 +7332,19 @@ var file_liftbridge_sdk_api_proto_goTypes = []any{
 	(*PauseStreamOp)(nil),                          // 75: liftbridge.sdk.PauseStreamOp
 	(*ResumeStreamOp)(nil),                         // 76: liftbridge.sdk.ResumeStreamOp
 	(*SetStreamReadonlyOp)(nil),                    // 77: liftbridge.sdk.SetStreamReadonlyOp
-	(*JoinConsumerGroupOp)(nil),                    // 78: liftbridge.sdk.JoinConsumerGroupOp
-	(*LeaveConsumerGroupOp)(nil),                   // 79: liftbridge.sdk.LeaveConsumerGroupOp
-	nil,                                            // 80: liftbridge.sdk.SubscribeRequest.HeadersEntry
-	nil,                                            // 81: liftbridge.sdk.StreamMetadata.PartitionsEntry
-	nil,                                            // 82: liftbridge.sdk.PublishRequest.HeadersEntry
-	nil,                                            // 83: liftbridge.sdk.BatchMessage.HeadersEntry
-	nil,                                            // 84: liftbridge.sdk.Event.HeadersEntry
-	nil,                                            // 85: liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
-	nil,                                            // 86: liftbridge.sdk.Message.HeadersEntry
-	nil,                                            // 87: liftbridge.sdk.Record.HeadersEntry
-	nil,                                            // 88: liftbridge.sdk.ConsumeOpen.HeadersEntry
+	(*PurgeStreamOp)(nil),                          // 78: liftbridge.sdk.PurgeStreamOp
+	(*EditStreamOp)(nil),                           // 79: liftbridge.sdk.EditStreamOp
+	(*JoinConsumerGroupOp)(nil),                    // 80: liftbridge.sdk.JoinConsumerGroupOp
+	(*LeaveConsumerGroupOp)(nil),                   // 81: liftbridge.sdk.LeaveConsumerGroupOp
+	nil,                                            // 82: liftbridge.sdk.SubscribeRequest.HeadersEntry
+	nil,                                            // 83: liftbridge.sdk.StreamMetadata.PartitionsEntry
+	nil,                                            // 84: liftbridge.sdk.PublishRequest.HeadersEntry
+	nil,                                            // 85: liftbridge.sdk.BatchMessage.HeadersEntry
+	nil,                                            // 86: liftbridge.sdk.Event.HeadersEntry
+	nil,                                            // 87: liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
+	nil,                                            // 88: liftbridge.sdk.Message.HeadersEntry
+	nil,                                            // 89: liftbridge.sdk.Record.HeadersEntry
+	nil,                                            // 90: liftbridge.sdk.ConsumeOpen.HeadersEntry
 }
 var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	10,  // 0: liftbridge.sdk.CreateStreamRequest.retentionMaxBytes:type_name -> liftbridge.sdk.NullableInt64
@@ -7194,18 +7371,18 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	0,   // 21: liftbridge.sdk.SubscribeRequest.startPosition:type_name -> liftbridge.sdk.StartPosition
 	1,   // 22: liftbridge.sdk.SubscribeRequest.stopPosition:type_name -> liftbridge.sdk.StopPosition
 	21,  // 23: liftbridge.sdk.SubscribeRequest.consumer:type_name -> liftbridge.sdk.Consumer
-	80,  // 24: liftbridge.sdk.SubscribeRequest.headers:type_name -> liftbridge.sdk.SubscribeRequest.HeadersEntry
+	82,  // 24: liftbridge.sdk.SubscribeRequest.headers:type_name -> liftbridge.sdk.SubscribeRequest.HeadersEntry
 	27,  // 25: liftbridge.sdk.FetchMetadataResponse.brokers:type_name -> liftbridge.sdk.Broker
 	28,  // 26: liftbridge.sdk.FetchMetadataResponse.streamMetadata:type_name -> liftbridge.sdk.StreamMetadata
 	29,  // 27: liftbridge.sdk.FetchMetadataResponse.groupMetadata:type_name -> liftbridge.sdk.ConsumerGroupMetadata
 	31,  // 28: liftbridge.sdk.FetchPartitionMetadataResponse.metadata:type_name -> liftbridge.sdk.PartitionMetadata
 	4,   // 29: liftbridge.sdk.StreamMetadata.error:type_name -> liftbridge.sdk.StreamMetadata.Error
-	81,  // 30: liftbridge.sdk.StreamMetadata.partitions:type_name -> liftbridge.sdk.StreamMetadata.PartitionsEntry
+	83,  // 30: liftbridge.sdk.StreamMetadata.partitions:type_name -> liftbridge.sdk.StreamMetadata.PartitionsEntry
 	5,   // 31: liftbridge.sdk.ConsumerGroupMetadata.error:type_name -> liftbridge.sdk.ConsumerGroupMetadata.Error
 	30,  // 32: liftbridge.sdk.PartitionMetadata.messagesReceivedTimestamps:type_name -> liftbridge.sdk.PartitionEventTimestamps
 	30,  // 33: liftbridge.sdk.PartitionMetadata.pauseTimestamps:type_name -> liftbridge.sdk.PartitionEventTimestamps
 	30,  // 34: liftbridge.sdk.PartitionMetadata.readonlyTimestamps:type_name -> liftbridge.sdk.PartitionEventTimestamps
-	82,  // 35: liftbridge.sdk.PublishRequest.headers:type_name -> liftbridge.sdk.PublishRequest.HeadersEntry
+	84,  // 35: liftbridge.sdk.PublishRequest.headers:type_name -> liftbridge.sdk.PublishRequest.HeadersEntry
 	2,   // 36: liftbridge.sdk.PublishRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	7,   // 37: liftbridge.sdk.PublishAsyncError.code:type_name -> liftbridge.sdk.PublishAsyncError.Code
 	50,  // 38: liftbridge.sdk.PublishResponse.ack:type_name -> liftbridge.sdk.Ack
@@ -7213,7 +7390,7 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	35,  // 40: liftbridge.sdk.PublishResponse.delay:type_name -> liftbridge.sdk.PublishDelay
 	2,   // 41: liftbridge.sdk.PublishBatchRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	38,  // 42: liftbridge.sdk.PublishBatchRequest.messages:type_name -> liftbridge.sdk.BatchMessage
-	83,  // 43: liftbridge.sdk.BatchMessage.headers:type_name -> liftbridge.sdk.BatchMessage.HeadersEntry
+	85,  // 43: liftbridge.sdk.BatchMessage.headers:type_name -> liftbridge.sdk.BatchMessage.HeadersEntry
 	50,  // 44: liftbridge.sdk.PublishBatchResponse.ack:type_name -> liftbridge.sdk.Ack
 	33,  // 45: liftbridge.sdk.PublishBatchResponse.error:type_name -> liftbridge.sdk.PublishAsyncError
 	40,  // 46: liftbridge.sdk.PublishBatchResponse.refusals:type_name -> liftbridge.sdk.BatchRefusal
@@ -7221,18 +7398,18 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	33,  // 48: liftbridge.sdk.BatchRefusal.error:type_name -> liftbridge.sdk.PublishAsyncError
 	2,   // 49: liftbridge.sdk.AppendRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	42,  // 50: liftbridge.sdk.AppendRequest.events:type_name -> liftbridge.sdk.Event
-	84,  // 51: liftbridge.sdk.Event.headers:type_name -> liftbridge.sdk.Event.HeadersEntry
+	86,  // 51: liftbridge.sdk.Event.headers:type_name -> liftbridge.sdk.Event.HeadersEntry
 	47,  // 52: liftbridge.sdk.FetchKeyResponse.messages:type_name -> liftbridge.sdk.Message
 	10,  // 53: liftbridge.sdk.FetchKeyResponse.next:type_name -> liftbridge.sdk.NullableInt64
 	12,  // 54: liftbridge.sdk.FetchKeyResponse.truncated:type_name -> liftbridge.sdk.NullableBool
-	85,  // 55: liftbridge.sdk.PublishToSubjectRequest.headers:type_name -> liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
+	87,  // 55: liftbridge.sdk.PublishToSubjectRequest.headers:type_name -> liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
 	2,   // 56: liftbridge.sdk.PublishToSubjectRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	50,  // 57: liftbridge.sdk.PublishToSubjectResponse.ack:type_name -> liftbridge.sdk.Ack
-	86,  // 58: liftbridge.sdk.Message.headers:type_name -> liftbridge.sdk.Message.HeadersEntry
+	88,  // 58: liftbridge.sdk.Message.headers:type_name -> liftbridge.sdk.Message.HeadersEntry
 	2,   // 59: liftbridge.sdk.Message.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	42,  // 60: liftbridge.sdk.Message.events:type_name -> liftbridge.sdk.Event
 	49,  // 61: liftbridge.sdk.RecordBatch.records:type_name -> liftbridge.sdk.Record
-	87,  // 62: liftbridge.sdk.Record.headers:type_name -> liftbridge.sdk.Record.HeadersEntry
+	89,  // 62: liftbridge.sdk.Record.headers:type_name -> liftbridge.sdk.Record.HeadersEntry
 	2,   // 63: liftbridge.sdk.Ack.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	8,   // 64: liftbridge.sdk.Ack.ackError:type_name -> liftbridge.sdk.Ack.Error
 	60,  // 65: liftbridge.sdk.FetchConsumerGroupAssignmentsRequest.start:type_name -> liftbridge.sdk.GroupStart
@@ -7248,7 +7425,7 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	67,  // 75: liftbridge.sdk.ConsumeRequest.reads:type_name -> liftbridge.sdk.PartitionRead
 	64,  // 76: liftbridge.sdk.ConsumeRequest.released:type_name -> liftbridge.sdk.PartitionName
 	60,  // 77: liftbridge.sdk.ConsumeOpen.start:type_name -> liftbridge.sdk.GroupStart
-	88,  // 78: liftbridge.sdk.ConsumeOpen.headers:type_name -> liftbridge.sdk.ConsumeOpen.HeadersEntry
+	90,  // 78: liftbridge.sdk.ConsumeOpen.headers:type_name -> liftbridge.sdk.ConsumeOpen.HeadersEntry
 	66,  // 79: liftbridge.sdk.ConsumeOpen.session:type_name -> liftbridge.sdk.ConsumeSession
 	67,  // 80: liftbridge.sdk.ConsumeSession.held:type_name -> liftbridge.sdk.PartitionRead
 	1,   // 81: liftbridge.sdk.PartitionRead.stopPosition:type_name -> liftbridge.sdk.StopPosition
@@ -7262,56 +7439,58 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	75,  // 89: liftbridge.sdk.ActivityStreamEvent.pauseStreamOp:type_name -> liftbridge.sdk.PauseStreamOp
 	76,  // 90: liftbridge.sdk.ActivityStreamEvent.resumeStreamOp:type_name -> liftbridge.sdk.ResumeStreamOp
 	77,  // 91: liftbridge.sdk.ActivityStreamEvent.setStreamReadonlyOp:type_name -> liftbridge.sdk.SetStreamReadonlyOp
-	78,  // 92: liftbridge.sdk.ActivityStreamEvent.joinConsumerGroupOp:type_name -> liftbridge.sdk.JoinConsumerGroupOp
-	79,  // 93: liftbridge.sdk.ActivityStreamEvent.leaveConsumerGroupOp:type_name -> liftbridge.sdk.LeaveConsumerGroupOp
-	31,  // 94: liftbridge.sdk.StreamMetadata.PartitionsEntry.value:type_name -> liftbridge.sdk.PartitionMetadata
-	13,  // 95: liftbridge.sdk.API.CreateStream:input_type -> liftbridge.sdk.CreateStreamRequest
-	15,  // 96: liftbridge.sdk.API.DeleteStream:input_type -> liftbridge.sdk.DeleteStreamRequest
-	17,  // 97: liftbridge.sdk.API.PauseStream:input_type -> liftbridge.sdk.PauseStreamRequest
-	19,  // 98: liftbridge.sdk.API.SetStreamReadonly:input_type -> liftbridge.sdk.SetStreamReadonlyRequest
-	22,  // 99: liftbridge.sdk.API.Subscribe:input_type -> liftbridge.sdk.SubscribeRequest
-	23,  // 100: liftbridge.sdk.API.FetchMetadata:input_type -> liftbridge.sdk.FetchMetadataRequest
-	25,  // 101: liftbridge.sdk.API.FetchPartitionMetadata:input_type -> liftbridge.sdk.FetchPartitionMetadataRequest
-	32,  // 102: liftbridge.sdk.API.Publish:input_type -> liftbridge.sdk.PublishRequest
-	32,  // 103: liftbridge.sdk.API.PublishAsync:input_type -> liftbridge.sdk.PublishRequest
-	45,  // 104: liftbridge.sdk.API.PublishToSubject:input_type -> liftbridge.sdk.PublishToSubjectRequest
-	51,  // 105: liftbridge.sdk.API.SetCursor:input_type -> liftbridge.sdk.SetCursorRequest
-	53,  // 106: liftbridge.sdk.API.FetchCursor:input_type -> liftbridge.sdk.FetchCursorRequest
-	55,  // 107: liftbridge.sdk.API.JoinConsumerGroup:input_type -> liftbridge.sdk.JoinConsumerGroupRequest
-	57,  // 108: liftbridge.sdk.API.LeaveConsumerGroup:input_type -> liftbridge.sdk.LeaveConsumerGroupRequest
-	59,  // 109: liftbridge.sdk.API.FetchConsumerGroupAssignments:input_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsRequest
-	70,  // 110: liftbridge.sdk.API.ReportConsumerGroupCoordinator:input_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorRequest
-	41,  // 111: liftbridge.sdk.API.Append:input_type -> liftbridge.sdk.AppendRequest
-	43,  // 112: liftbridge.sdk.API.FetchKey:input_type -> liftbridge.sdk.FetchKeyRequest
-	36,  // 113: liftbridge.sdk.API.PublishBatches:input_type -> liftbridge.sdk.PublishBatchRequest
-	22,  // 114: liftbridge.sdk.API.SubscribeBatches:input_type -> liftbridge.sdk.SubscribeRequest
-	63,  // 115: liftbridge.sdk.API.Consume:input_type -> liftbridge.sdk.ConsumeRequest
-	14,  // 116: liftbridge.sdk.API.CreateStream:output_type -> liftbridge.sdk.CreateStreamResponse
-	16,  // 117: liftbridge.sdk.API.DeleteStream:output_type -> liftbridge.sdk.DeleteStreamResponse
-	18,  // 118: liftbridge.sdk.API.PauseStream:output_type -> liftbridge.sdk.PauseStreamResponse
-	20,  // 119: liftbridge.sdk.API.SetStreamReadonly:output_type -> liftbridge.sdk.SetStreamReadonlyResponse
-	47,  // 120: liftbridge.sdk.API.Subscribe:output_type -> liftbridge.sdk.Message
-	24,  // 121: liftbridge.sdk.API.FetchMetadata:output_type -> liftbridge.sdk.FetchMetadataResponse
-	26,  // 122: liftbridge.sdk.API.FetchPartitionMetadata:output_type -> liftbridge.sdk.FetchPartitionMetadataResponse
-	34,  // 123: liftbridge.sdk.API.Publish:output_type -> liftbridge.sdk.PublishResponse
-	34,  // 124: liftbridge.sdk.API.PublishAsync:output_type -> liftbridge.sdk.PublishResponse
-	46,  // 125: liftbridge.sdk.API.PublishToSubject:output_type -> liftbridge.sdk.PublishToSubjectResponse
-	52,  // 126: liftbridge.sdk.API.SetCursor:output_type -> liftbridge.sdk.SetCursorResponse
-	54,  // 127: liftbridge.sdk.API.FetchCursor:output_type -> liftbridge.sdk.FetchCursorResponse
-	56,  // 128: liftbridge.sdk.API.JoinConsumerGroup:output_type -> liftbridge.sdk.JoinConsumerGroupResponse
-	58,  // 129: liftbridge.sdk.API.LeaveConsumerGroup:output_type -> liftbridge.sdk.LeaveConsumerGroupResponse
-	62,  // 130: liftbridge.sdk.API.FetchConsumerGroupAssignments:output_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsResponse
-	71,  // 131: liftbridge.sdk.API.ReportConsumerGroupCoordinator:output_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorResponse
-	34,  // 132: liftbridge.sdk.API.Append:output_type -> liftbridge.sdk.PublishResponse
-	44,  // 133: liftbridge.sdk.API.FetchKey:output_type -> liftbridge.sdk.FetchKeyResponse
-	39,  // 134: liftbridge.sdk.API.PublishBatches:output_type -> liftbridge.sdk.PublishBatchResponse
-	48,  // 135: liftbridge.sdk.API.SubscribeBatches:output_type -> liftbridge.sdk.RecordBatch
-	69,  // 136: liftbridge.sdk.API.Consume:output_type -> liftbridge.sdk.ConsumeResponse
-	116, // [116:137] is the sub-list for method output_type
-	95,  // [95:116] is the sub-list for method input_type
-	95,  // [95:95] is the sub-list for extension type_name
-	95,  // [95:95] is the sub-list for extension extendee
-	0,   // [0:95] is the sub-list for field type_name
+	80,  // 92: liftbridge.sdk.ActivityStreamEvent.joinConsumerGroupOp:type_name -> liftbridge.sdk.JoinConsumerGroupOp
+	81,  // 93: liftbridge.sdk.ActivityStreamEvent.leaveConsumerGroupOp:type_name -> liftbridge.sdk.LeaveConsumerGroupOp
+	78,  // 94: liftbridge.sdk.ActivityStreamEvent.purgeStreamOp:type_name -> liftbridge.sdk.PurgeStreamOp
+	79,  // 95: liftbridge.sdk.ActivityStreamEvent.editStreamOp:type_name -> liftbridge.sdk.EditStreamOp
+	31,  // 96: liftbridge.sdk.StreamMetadata.PartitionsEntry.value:type_name -> liftbridge.sdk.PartitionMetadata
+	13,  // 97: liftbridge.sdk.API.CreateStream:input_type -> liftbridge.sdk.CreateStreamRequest
+	15,  // 98: liftbridge.sdk.API.DeleteStream:input_type -> liftbridge.sdk.DeleteStreamRequest
+	17,  // 99: liftbridge.sdk.API.PauseStream:input_type -> liftbridge.sdk.PauseStreamRequest
+	19,  // 100: liftbridge.sdk.API.SetStreamReadonly:input_type -> liftbridge.sdk.SetStreamReadonlyRequest
+	22,  // 101: liftbridge.sdk.API.Subscribe:input_type -> liftbridge.sdk.SubscribeRequest
+	23,  // 102: liftbridge.sdk.API.FetchMetadata:input_type -> liftbridge.sdk.FetchMetadataRequest
+	25,  // 103: liftbridge.sdk.API.FetchPartitionMetadata:input_type -> liftbridge.sdk.FetchPartitionMetadataRequest
+	32,  // 104: liftbridge.sdk.API.Publish:input_type -> liftbridge.sdk.PublishRequest
+	32,  // 105: liftbridge.sdk.API.PublishAsync:input_type -> liftbridge.sdk.PublishRequest
+	45,  // 106: liftbridge.sdk.API.PublishToSubject:input_type -> liftbridge.sdk.PublishToSubjectRequest
+	51,  // 107: liftbridge.sdk.API.SetCursor:input_type -> liftbridge.sdk.SetCursorRequest
+	53,  // 108: liftbridge.sdk.API.FetchCursor:input_type -> liftbridge.sdk.FetchCursorRequest
+	55,  // 109: liftbridge.sdk.API.JoinConsumerGroup:input_type -> liftbridge.sdk.JoinConsumerGroupRequest
+	57,  // 110: liftbridge.sdk.API.LeaveConsumerGroup:input_type -> liftbridge.sdk.LeaveConsumerGroupRequest
+	59,  // 111: liftbridge.sdk.API.FetchConsumerGroupAssignments:input_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsRequest
+	70,  // 112: liftbridge.sdk.API.ReportConsumerGroupCoordinator:input_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorRequest
+	41,  // 113: liftbridge.sdk.API.Append:input_type -> liftbridge.sdk.AppendRequest
+	43,  // 114: liftbridge.sdk.API.FetchKey:input_type -> liftbridge.sdk.FetchKeyRequest
+	36,  // 115: liftbridge.sdk.API.PublishBatches:input_type -> liftbridge.sdk.PublishBatchRequest
+	22,  // 116: liftbridge.sdk.API.SubscribeBatches:input_type -> liftbridge.sdk.SubscribeRequest
+	63,  // 117: liftbridge.sdk.API.Consume:input_type -> liftbridge.sdk.ConsumeRequest
+	14,  // 118: liftbridge.sdk.API.CreateStream:output_type -> liftbridge.sdk.CreateStreamResponse
+	16,  // 119: liftbridge.sdk.API.DeleteStream:output_type -> liftbridge.sdk.DeleteStreamResponse
+	18,  // 120: liftbridge.sdk.API.PauseStream:output_type -> liftbridge.sdk.PauseStreamResponse
+	20,  // 121: liftbridge.sdk.API.SetStreamReadonly:output_type -> liftbridge.sdk.SetStreamReadonlyResponse
+	47,  // 122: liftbridge.sdk.API.Subscribe:output_type -> liftbridge.sdk.Message
+	24,  // 123: liftbridge.sdk.API.FetchMetadata:output_type -> liftbridge.sdk.FetchMetadataResponse
+	26,  // 124: liftbridge.sdk.API.FetchPartitionMetadata:output_type -> liftbridge.sdk.FetchPartitionMetadataResponse
+	34,  // 125: liftbridge.sdk.API.Publish:output_type -> liftbridge.sdk.PublishResponse
+	34,  // 126: liftbridge.sdk.API.PublishAsync:output_type -> liftbridge.sdk.PublishResponse
+	46,  // 127: liftbridge.sdk.API.PublishToSubject:output_type -> liftbridge.sdk.PublishToSubjectResponse
+	52,  // 128: liftbridge.sdk.API.SetCursor:output_type -> liftbridge.sdk.SetCursorResponse
+	54,  // 129: liftbridge.sdk.API.FetchCursor:output_type -> liftbridge.sdk.FetchCursorResponse
+	56,  // 130: liftbridge.sdk.API.JoinConsumerGroup:output_type -> liftbridge.sdk.JoinConsumerGroupResponse
+	58,  // 131: liftbridge.sdk.API.LeaveConsumerGroup:output_type -> liftbridge.sdk.LeaveConsumerGroupResponse
+	62,  // 132: liftbridge.sdk.API.FetchConsumerGroupAssignments:output_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsResponse
+	71,  // 133: liftbridge.sdk.API.ReportConsumerGroupCoordinator:output_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorResponse
+	34,  // 134: liftbridge.sdk.API.Append:output_type -> liftbridge.sdk.PublishResponse
+	44,  // 135: liftbridge.sdk.API.FetchKey:output_type -> liftbridge.sdk.FetchKeyResponse
+	39,  // 136: liftbridge.sdk.API.PublishBatches:output_type -> liftbridge.sdk.PublishBatchResponse
+	48,  // 137: liftbridge.sdk.API.SubscribeBatches:output_type -> liftbridge.sdk.RecordBatch
+	69,  // 138: liftbridge.sdk.API.Consume:output_type -> liftbridge.sdk.ConsumeResponse
+	118, // [118:139] is the sub-list for method output_type
+	97,  // [97:118] is the sub-list for method input_type
+	97,  // [97:97] is the sub-list for extension type_name
+	97,  // [97:97] is the sub-list for extension extendee
+	0,   // [0:97] is the sub-list for field type_name
 }
 
 func init() { file_liftbridge_sdk_api_proto_init() }
@@ -7335,7 +7514,7 @@ func file_liftbridge_sdk_api_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_liftbridge_sdk_api_proto_rawDesc), len(file_liftbridge_sdk_api_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   79,
+			NumMessages:   81,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

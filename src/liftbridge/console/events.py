@@ -9,6 +9,7 @@ import anyio
 from google.protobuf.message import DecodeError
 
 from liftbridge import client as lc
+from liftbridge.admin.reading.activity import OPS
 from liftbridge.client import Message
 from liftbridge.console.changes import ClusterChangeEvent
 from liftbridge.console.wording import counted, sentence_start
@@ -17,10 +18,8 @@ from liftbridge.proto import api_pb2
 from liftbridge.util.printable import printable
 
 KINDS = {
-    "streams": frozenset(
-        ("create-stream", "delete-stream", "pause-stream", "resume-stream", "set-stream-readonly")
-    ),
-    "groups": frozenset(("join-consumer-group", "leave-consumer-group")),
+    "streams": frozenset(name for name in OPS.values() if "stream" in name),
+    "groups": frozenset(name for name in OPS.values() if "group" in name),
 }
 """The activity stream event types in each category of the events page's filter.
 
@@ -28,7 +27,6 @@ The category `servers` is not listed, because its events come from the console's
 """
 SEARCH_TIMEOUT = 4.0
 """Seconds after which a search returns the events that it has found so far."""
-_OPS = {number: name.lower().replace("_", "-") for name, number in api_pb2.ActivityStreamOp.items()}
 
 
 async def events_document(
@@ -129,7 +127,7 @@ def event_of(message: Message) -> dict[str, object] | None:
         event = api_pb2.ActivityStreamEvent.FromString(message.value)
     except DecodeError:
         return None
-    kind = _OPS.get(event.op, f"op-{event.op}")
+    kind = OPS.get(event.op, f"op-{event.op}")
     details = [value for field, value in event.ListFields() if field.message_type is not None]
     detail: Any = details[0] if details else None
     return {
@@ -159,6 +157,19 @@ def _text(kind: str, detail: Any) -> str:
         case "set-stream-readonly":
             state = "read-only" if detail.readonly else "writable"
             return f"{sentence_start(detail.stream, detail.partitions, past=True)} made {state}"
+        case "purge-stream":
+            offsets = set(detail.beforeOffsets)
+            limit = f" before offset {offsets.pop()}" if len(offsets) == 1 else ""
+            return f"{sentence_start(detail.stream, detail.partitions, past=True)} purged{limit}"
+        case "edit-stream":
+            changes = {
+                "changed": [name.replace("_", "-") for name in detail.changedSettings],
+                "reset": [name.replace("_", "-") for name in detail.resetSettings],
+                "added the subjects": detail.addedSubjects,
+                "removed the subjects": detail.removedSubjects,
+            }
+            what = "; ".join(f"{verb} {', '.join(names)}" for verb, names in changes.items() if names)
+            return f"Stream {detail.stream} was edited" + (f": {what}" if what else "")
         case "join-consumer-group":
             return f"{detail.consumerId} joined group {detail.groupId} to read {', '.join(detail.streams)}"
         case "leave-consumer-group":

@@ -38,6 +38,8 @@ class ActivityStreamOp(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SET_STREAM_READONLY: _ClassVar[ActivityStreamOp]
     JOIN_CONSUMER_GROUP: _ClassVar[ActivityStreamOp]
     LEAVE_CONSUMER_GROUP: _ClassVar[ActivityStreamOp]
+    PURGE_STREAM: _ClassVar[ActivityStreamOp]
+    EDIT_STREAM: _ClassVar[ActivityStreamOp]
 NEW_ONLY: StartPosition
 OFFSET: StartPosition
 EARLIEST: StartPosition
@@ -58,6 +60,8 @@ RESUME_STREAM: ActivityStreamOp
 SET_STREAM_READONLY: ActivityStreamOp
 JOIN_CONSUMER_GROUP: ActivityStreamOp
 LEAVE_CONSUMER_GROUP: ActivityStreamOp
+PURGE_STREAM: ActivityStreamOp
+EDIT_STREAM: ActivityStreamOp
 
 class NullableInt64(_message.Message):
     __slots__ = ("value",)
@@ -1171,7 +1175,7 @@ class ReportConsumerGroupCoordinatorResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ActivityStreamEvent(_message.Message):
-    __slots__ = ("id", "op", "createStreamOp", "deleteStreamOp", "pauseStreamOp", "resumeStreamOp", "setStreamReadonlyOp", "joinConsumerGroupOp", "leaveConsumerGroupOp")
+    __slots__ = ("id", "op", "createStreamOp", "deleteStreamOp", "pauseStreamOp", "resumeStreamOp", "setStreamReadonlyOp", "joinConsumerGroupOp", "leaveConsumerGroupOp", "purgeStreamOp", "editStreamOp")
     ID_FIELD_NUMBER: _ClassVar[int]
     OP_FIELD_NUMBER: _ClassVar[int]
     CREATESTREAMOP_FIELD_NUMBER: _ClassVar[int]
@@ -1181,6 +1185,8 @@ class ActivityStreamEvent(_message.Message):
     SETSTREAMREADONLYOP_FIELD_NUMBER: _ClassVar[int]
     JOINCONSUMERGROUPOP_FIELD_NUMBER: _ClassVar[int]
     LEAVECONSUMERGROUPOP_FIELD_NUMBER: _ClassVar[int]
+    PURGESTREAMOP_FIELD_NUMBER: _ClassVar[int]
+    EDITSTREAMOP_FIELD_NUMBER: _ClassVar[int]
     id: int
     op: ActivityStreamOp
     createStreamOp: CreateStreamOp
@@ -1190,7 +1196,9 @@ class ActivityStreamEvent(_message.Message):
     setStreamReadonlyOp: SetStreamReadonlyOp
     joinConsumerGroupOp: JoinConsumerGroupOp
     leaveConsumerGroupOp: LeaveConsumerGroupOp
-    def __init__(self, id: _Optional[int] = ..., op: _Optional[_Union[ActivityStreamOp, str]] = ..., createStreamOp: _Optional[_Union[CreateStreamOp, _Mapping]] = ..., deleteStreamOp: _Optional[_Union[DeleteStreamOp, _Mapping]] = ..., pauseStreamOp: _Optional[_Union[PauseStreamOp, _Mapping]] = ..., resumeStreamOp: _Optional[_Union[ResumeStreamOp, _Mapping]] = ..., setStreamReadonlyOp: _Optional[_Union[SetStreamReadonlyOp, _Mapping]] = ..., joinConsumerGroupOp: _Optional[_Union[JoinConsumerGroupOp, _Mapping]] = ..., leaveConsumerGroupOp: _Optional[_Union[LeaveConsumerGroupOp, _Mapping]] = ...) -> None: ...
+    purgeStreamOp: PurgeStreamOp
+    editStreamOp: EditStreamOp
+    def __init__(self, id: _Optional[int] = ..., op: _Optional[_Union[ActivityStreamOp, str]] = ..., createStreamOp: _Optional[_Union[CreateStreamOp, _Mapping]] = ..., deleteStreamOp: _Optional[_Union[DeleteStreamOp, _Mapping]] = ..., pauseStreamOp: _Optional[_Union[PauseStreamOp, _Mapping]] = ..., resumeStreamOp: _Optional[_Union[ResumeStreamOp, _Mapping]] = ..., setStreamReadonlyOp: _Optional[_Union[SetStreamReadonlyOp, _Mapping]] = ..., joinConsumerGroupOp: _Optional[_Union[JoinConsumerGroupOp, _Mapping]] = ..., leaveConsumerGroupOp: _Optional[_Union[LeaveConsumerGroupOp, _Mapping]] = ..., purgeStreamOp: _Optional[_Union[PurgeStreamOp, _Mapping]] = ..., editStreamOp: _Optional[_Union[EditStreamOp, _Mapping]] = ...) -> None: ...
 
 class CreateStreamOp(_message.Message):
     __slots__ = ("stream", "partitions")
@@ -1233,6 +1241,30 @@ class SetStreamReadonlyOp(_message.Message):
     partitions: _containers.RepeatedScalarFieldContainer[int]
     readonly: bool
     def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., readonly: bool = ...) -> None: ...
+
+class PurgeStreamOp(_message.Message):
+    __slots__ = ("stream", "partitions", "beforeOffsets")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    BEFOREOFFSETS_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partitions: _containers.RepeatedScalarFieldContainer[int]
+    beforeOffsets: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., beforeOffsets: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class EditStreamOp(_message.Message):
+    __slots__ = ("stream", "changedSettings", "resetSettings", "addedSubjects", "removedSubjects")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    CHANGEDSETTINGS_FIELD_NUMBER: _ClassVar[int]
+    RESETSETTINGS_FIELD_NUMBER: _ClassVar[int]
+    ADDEDSUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    REMOVEDSUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    changedSettings: _containers.RepeatedScalarFieldContainer[str]
+    resetSettings: _containers.RepeatedScalarFieldContainer[str]
+    addedSubjects: _containers.RepeatedScalarFieldContainer[str]
+    removedSubjects: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, stream: _Optional[str] = ..., changedSettings: _Optional[_Iterable[str]] = ..., resetSettings: _Optional[_Iterable[str]] = ..., addedSubjects: _Optional[_Iterable[str]] = ..., removedSubjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class JoinConsumerGroupOp(_message.Message):
     __slots__ = ("groupId", "consumerId", "streams")

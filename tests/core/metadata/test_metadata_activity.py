@@ -7,6 +7,7 @@ import uuid
 import pytest
 from metadata_cases import create
 
+from liftbridge.admin.reading.activity import OPS
 from liftbridge.core.metadata import activity
 from liftbridge.core.metadata.operations import (
     ChangeMembersOperation,
@@ -19,7 +20,13 @@ from liftbridge.core.metadata.operations import (
     SetStreamReadonlyOperation,
 )
 from liftbridge.core.metadata.placement import ReplicaPlacement
+from liftbridge.core.metadata.stream_operations import (
+    EditStreamOperation,
+    PartitionPurgePoint,
+    PurgeStreamOperation,
+)
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.stream_settings import StreamSettings
 
 PLACE = ReplicaPlacement(("alpha",), "alpha")
 ID = uuid.UUID(int=1)
@@ -83,10 +90,36 @@ EVENTS = [
         "leaveConsumerGroupOp",
         {"groupId": "g", "consumerId": "c", "expired": True},
     ),
+    (
+        activity.event_of(1, PurgeStreamOperation("s", ID, (PartitionPurgePoint(2, 40, 1),))),
+        "purgeStreamOp",
+        {"stream": "s", "partitions": [2], "beforeOffsets": [40]},
+    ),
+    (
+        activity.event_of(
+            1,
+            EditStreamOperation(
+                "s",
+                ID,
+                StreamSettings(compact_enabled=False),
+                ("retention_max_age_ms",),
+                add_subjects=("a.*",),
+            ),
+        ),
+        "editStreamOp",
+        {
+            "stream": "s",
+            "changedSettings": ["compact_enabled"],
+            "resetSettings": ["retention_max_age"],
+            "addedSubjects": ["a.*"],
+        },
+    ),
 ]
 
 
-@pytest.mark.parametrize(("number", "event", "detail", "fields"), [(n, *row) for n, row in enumerate(EVENTS)])
+@pytest.mark.parametrize(
+    ("number", "event", "detail", "fields"), [(n, *row) for n, row in zip(OPS, EVENTS, strict=True)]
+)
 def test_event_has_only_the_details_of_its_operation(number, event, detail, fields):
     expected = api_pb2.ActivityStreamEvent(id=1, op=number)
     for name, value in fields.items():
@@ -107,6 +140,11 @@ def test_abridged_event_lacks_only_lists(event, detail, fields):
     for name, value in fields.items():
         kept = getattr(getattr(short, detail), name)
         assert list(kept) == [] if isinstance(value, list) else kept == value
+
+
+def test_commands_know_each_kind_of_event():
+    kinds = api_pb2.ActivityStreamOp.items()
+    assert {number: name.lower().replace("_", "-") for name, number in kinds} == OPS
 
 
 def test_events_of_a_batch_have_their_own_ids_wherever_publishing_resumes():

@@ -58,6 +58,8 @@ export enum ActivityStreamOp {
   SET_STREAM_READONLY = 4,
   JOIN_CONSUMER_GROUP = 5,
   LEAVE_CONSUMER_GROUP = 6,
+  PURGE_STREAM = 1001,
+  EDIT_STREAM = 1002,
   UNRECOGNIZED = -1,
 }
 
@@ -720,6 +722,8 @@ export interface ActivityStreamEvent {
   setStreamReadonlyOp: SetStreamReadonlyOp | undefined;
   joinConsumerGroupOp: JoinConsumerGroupOp | undefined;
   leaveConsumerGroupOp: LeaveConsumerGroupOp | undefined;
+  purgeStreamOp: PurgeStreamOp | undefined;
+  editStreamOp: EditStreamOp | undefined;
 }
 
 export interface CreateStreamOp {
@@ -746,6 +750,20 @@ export interface SetStreamReadonlyOp {
   stream: string;
   partitions: number[];
   readonly: boolean;
+}
+
+export interface PurgeStreamOp {
+  stream: string;
+  partitions: number[];
+  beforeOffsets: bigint[];
+}
+
+export interface EditStreamOp {
+  stream: string;
+  changedSettings: string[];
+  resetSettings: string[];
+  addedSubjects: string[];
+  removedSubjects: string[];
 }
 
 export interface JoinConsumerGroupOp {
@@ -9151,6 +9169,8 @@ function createBaseActivityStreamEvent(): ActivityStreamEvent {
     setStreamReadonlyOp: undefined,
     joinConsumerGroupOp: undefined,
     leaveConsumerGroupOp: undefined,
+    purgeStreamOp: undefined,
+    editStreamOp: undefined,
   };
 }
 
@@ -9185,6 +9205,12 @@ export const ActivityStreamEvent: MessageFns<ActivityStreamEvent> = {
     }
     if (message.leaveConsumerGroupOp !== undefined) {
       LeaveConsumerGroupOp.encode(message.leaveConsumerGroupOp, writer.uint32(74).fork()).join();
+    }
+    if (message.purgeStreamOp !== undefined) {
+      PurgeStreamOp.encode(message.purgeStreamOp, writer.uint32(8010).fork()).join();
+    }
+    if (message.editStreamOp !== undefined) {
+      EditStreamOp.encode(message.editStreamOp, writer.uint32(8018).fork()).join();
     }
     return writer;
   },
@@ -9274,6 +9300,22 @@ export const ActivityStreamEvent: MessageFns<ActivityStreamEvent> = {
             message.leaveConsumerGroupOp = LeaveConsumerGroupOp.decode(reader, reader.uint32());
             continue;
           }
+          case 1001: {
+            if (tag !== 8010) {
+              break;
+            }
+
+            message.purgeStreamOp = PurgeStreamOp.decode(reader, reader.uint32());
+            continue;
+          }
+          case 1002: {
+            if (tag !== 8018) {
+              break;
+            }
+
+            message.editStreamOp = EditStreamOp.decode(reader, reader.uint32());
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -9313,6 +9355,12 @@ export const ActivityStreamEvent: MessageFns<ActivityStreamEvent> = {
       : undefined;
     message.leaveConsumerGroupOp = (object.leaveConsumerGroupOp !== undefined && object.leaveConsumerGroupOp !== null)
       ? LeaveConsumerGroupOp.fromPartial(object.leaveConsumerGroupOp)
+      : undefined;
+    message.purgeStreamOp = (object.purgeStreamOp !== undefined && object.purgeStreamOp !== null)
+      ? PurgeStreamOp.fromPartial(object.purgeStreamOp)
+      : undefined;
+    message.editStreamOp = (object.editStreamOp !== undefined && object.editStreamOp !== null)
+      ? EditStreamOp.fromPartial(object.editStreamOp)
       : undefined;
     return message;
   },
@@ -9717,6 +9765,219 @@ export const SetStreamReadonlyOp: MessageFns<SetStreamReadonlyOp> = {
     message.stream = object.stream ?? "";
     message.partitions = object.partitions?.map((e) => e) || [];
     message.readonly = object.readonly ?? false;
+    return message;
+  },
+};
+
+function createBasePurgeStreamOp(): PurgeStreamOp {
+  return { stream: "", partitions: [], beforeOffsets: [] };
+}
+
+export const PurgeStreamOp: MessageFns<PurgeStreamOp> = {
+  encode(message: PurgeStreamOp, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.stream !== "") {
+      writer.uint32(10).string(message.stream);
+    }
+    if (message.partitions.length !== 0) {
+      writer.uint32(18).fork();
+      for (const v of message.partitions) {
+        writer.int32(v);
+      }
+      writer.join();
+    }
+    if (message.beforeOffsets.length !== 0) {
+      writer.uint32(26).fork();
+      for (const v of message.beforeOffsets) {
+        if (BigInt.asIntN(64, v) !== v) {
+          throw new globalThis.Error("a value provided in array field beforeOffsets of type int64 is too large");
+        }
+        writer.int64(v);
+      }
+      writer.join();
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): PurgeStreamOp {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBasePurgeStreamOp();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.stream = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag === 16) {
+              message.partitions.push(reader.int32());
+
+              continue;
+            }
+
+            if (tag === 18) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.partitions.push(reader.int32());
+              }
+
+              continue;
+            }
+
+            break;
+          }
+          case 3: {
+            if (tag === 24) {
+              message.beforeOffsets.push(reader.int64() as bigint);
+
+              continue;
+            }
+
+            if (tag === 26) {
+              const end2 = reader.uint32() + reader.pos;
+              while (reader.pos < end2) {
+                message.beforeOffsets.push(reader.int64() as bigint);
+              }
+
+              continue;
+            }
+
+            break;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<PurgeStreamOp>): PurgeStreamOp {
+    return PurgeStreamOp.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<PurgeStreamOp>): PurgeStreamOp {
+    const message = createBasePurgeStreamOp();
+    message.stream = object.stream ?? "";
+    message.partitions = object.partitions?.map((e) => e) || [];
+    message.beforeOffsets = object.beforeOffsets?.map((e) => BigInt(e)) || [];
+    return message;
+  },
+};
+
+function createBaseEditStreamOp(): EditStreamOp {
+  return { stream: "", changedSettings: [], resetSettings: [], addedSubjects: [], removedSubjects: [] };
+}
+
+export const EditStreamOp: MessageFns<EditStreamOp> = {
+  encode(message: EditStreamOp, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.stream !== "") {
+      writer.uint32(10).string(message.stream);
+    }
+    for (const v of message.changedSettings) {
+      writer.uint32(18).string(v!);
+    }
+    for (const v of message.resetSettings) {
+      writer.uint32(26).string(v!);
+    }
+    for (const v of message.addedSubjects) {
+      writer.uint32(34).string(v!);
+    }
+    for (const v of message.removedSubjects) {
+      writer.uint32(42).string(v!);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): EditStreamOp {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseEditStreamOp();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.stream = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 18) {
+              break;
+            }
+
+            message.changedSettings.push(reader.string());
+            continue;
+          }
+          case 3: {
+            if (tag !== 26) {
+              break;
+            }
+
+            message.resetSettings.push(reader.string());
+            continue;
+          }
+          case 4: {
+            if (tag !== 34) {
+              break;
+            }
+
+            message.addedSubjects.push(reader.string());
+            continue;
+          }
+          case 5: {
+            if (tag !== 42) {
+              break;
+            }
+
+            message.removedSubjects.push(reader.string());
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<EditStreamOp>): EditStreamOp {
+    return EditStreamOp.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<EditStreamOp>): EditStreamOp {
+    const message = createBaseEditStreamOp();
+    message.stream = object.stream ?? "";
+    message.changedSettings = object.changedSettings?.map((e) => e) || [];
+    message.resetSettings = object.resetSettings?.map((e) => e) || [];
+    message.addedSubjects = object.addedSubjects?.map((e) => e) || [];
+    message.removedSubjects = object.removedSubjects?.map((e) => e) || [];
     return message;
   },
 };

@@ -19,16 +19,18 @@ ACTIVITY_DISABLED = (
     "the server has no activity stream: set activity.stream.enabled in its configuration and start it again"
 )
 _DEDUPLICATION_WINDOW = 100  # number of recent events
-# The names of the API's ActivityStreamOp values, in numeric order.
-OPS = (
-    "create-stream",
-    "delete-stream",
-    "pause-stream",
-    "resume-stream",
-    "set-stream-readonly",
-    "join-consumer-group",
-    "leave-consumer-group",
-)
+# The names of the API's ActivityStreamOp values. They are repeated here, so that --help needs no protobuf.
+OPS = {
+    0: "create-stream",
+    1: "delete-stream",
+    2: "pause-stream",
+    3: "resume-stream",
+    4: "set-stream-readonly",
+    5: "join-consumer-group",
+    6: "leave-consumer-group",
+    1001: "purge-stream",
+    1002: "edit-stream",
+}
 
 
 class ActivityEvent(NamedTuple):
@@ -85,7 +87,7 @@ def decode_event(message: lc.Message) -> ActivityEvent | None:
             for entry in described.message_type.fields:
                 found = getattr(value, entry.name)
                 detail[_snake_case(entry.name)] = found if isinstance(found, (str, int)) else list(found)
-    op = OPS[event.op] if 0 <= event.op < len(OPS) else f"op-{event.op}"
+    op = OPS.get(event.op, f"op-{event.op}")
     return ActivityEvent(message.offset, message.timestamp, event.id, op, detail)
 
 

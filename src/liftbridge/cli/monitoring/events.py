@@ -32,7 +32,7 @@ def parser() -> argparse.ArgumentParser:
     add_positions(top)
     chosen = top.add_argument_group("filters", "An event is printed only if it matches all filters.")
     chosen.add_argument(
-        "--op", action="append", choices=sorted(OPS), help="only this operation; may be repeated"
+        "--op", action="append", choices=sorted(OPS.values()), help="only this operation; may be repeated"
     )
     chosen.add_argument("--stream", metavar="NAME", help="only events of this stream")
     chosen.add_argument("--group", metavar="ID", help="only events of this consumer group")

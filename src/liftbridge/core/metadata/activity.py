@@ -10,6 +10,7 @@ happens in and after a batch of joins. It is then the next higher one.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from liftbridge.core.metadata.groups import MAX_MEMBERS
@@ -24,8 +25,10 @@ from liftbridge.core.metadata.operations import (
     SetStreamReadonlyOperation,
     member_changes,
 )
+from liftbridge.core.metadata.stream_operations import EditStreamOperation, PurgeStreamOperation
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import ActivityStreamEvent
+from liftbridge.protocol.stream_settings import FIELDS
 
 
 class ActivityPosition(NamedTuple):
@@ -101,6 +104,22 @@ def event_of(index: int, operation: Operation) -> ActivityStreamEvent | None:
         case SetStreamReadonlyOperation(name=name, partitions=partitions, readonly=readonly):
             changed = api_pb2.SetStreamReadonlyOp(stream=name, partitions=partitions, readonly=readonly)
             return ActivityStreamEvent(id=index, op=api_pb2.SET_STREAM_READONLY, setStreamReadonlyOp=changed)
+        case PurgeStreamOperation(name=name, partitions=points):
+            purged = api_pb2.PurgeStreamOp(
+                stream=name,
+                partitions=[point.partition for point in points],
+                beforeOffsets=[point.before for point in points],
+            )
+            return ActivityStreamEvent(id=index, op=api_pb2.PURGE_STREAM, purgeStreamOp=purged)
+        case EditStreamOperation():
+            edited = api_pb2.EditStreamOp(
+                stream=operation.name,
+                changedSettings=_public_names(operation.settings.given()),
+                resetSettings=_public_names(operation.reset),
+                addedSubjects=operation.add_subjects,
+                removedSubjects=operation.remove_subjects,
+            )
+            return ActivityStreamEvent(id=index, op=api_pb2.EDIT_STREAM, editStreamOp=edited)
         case JoinGroupOperation(group_id=group, consumer_id=consumer, streams=streams):
             joined = api_pb2.JoinConsumerGroupOp(groupId=group, consumerId=consumer, streams=streams)
             return ActivityStreamEvent(id=index, op=api_pb2.JOIN_CONSUMER_GROUP, joinConsumerGroupOp=joined)
@@ -110,12 +129,17 @@ def event_of(index: int, operation: Operation) -> ActivityStreamEvent | None:
     return None
 
 
+def _public_names(fields: Iterable[str]) -> list[str]:
+    return [FIELDS[field].name for field in fields if field in FIELDS]
+
+
 def abridged(event: ActivityStreamEvent) -> ActivityStreamEvent:
-    """Return the event without its lists of partitions and streams, which can be too long for one message."""
+    """Return the event without its lists, which can be too long for one message."""
     short = ActivityStreamEvent()
     short.CopyFrom(event)
-    for _, detail in short.ListFields():
-        for name in ("partitions", "streams"):
-            if name in getattr(getattr(detail, "DESCRIPTOR", None), "fields_by_name", ()):
-                detail.ClearField(name)
+    for field, detail in short.ListFields():
+        if field.message_type is not None:
+            for entry, value in detail.ListFields():
+                if not isinstance(value, (str, int)):
+                    detail.ClearField(entry.name)
     return short
