@@ -171,6 +171,9 @@ async def test_expired_messages_neither_make_a_group_stuck_nor_hide_that_it_is(c
             await client.publish(STREAM, b"waits")
             await trio.sleep(150)
             assert [each.offset for each in (await client.cluster.status()).stuck_groups] == [110]
+        await trio.sleep(50)
+        status = await client.cluster.status()
+        assert (status.stuck_groups, [each.cause for each in status.risks]) == ((), ["no_member"])
 
 
 @scenario

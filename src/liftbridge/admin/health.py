@@ -382,11 +382,14 @@ def _stuck_groups(status: ClusterStatus) -> Iterator[HealthFinding]:
     for group, partitions in by_group.items():
         first, *others = partitions
         title = f"Group {plain(group)} is stuck"
+        who = f"Member {plain(first.consumer)}" if first.consumer else "The group"
         detail = (
-            f"Member {plain(first.consumer)} has committed nothing in partition {first.partition} of stream "
+            f"{who} has committed nothing in partition {first.partition} of stream "
             f"{plain(first.stream)} for {counted(first.seconds // 60, 'minute')}, "
             f"while offset {first.offset} waits."
         )
+        if not first.consumer:
+            detail += " The member that had the partition has just left."
         if others:
             detail += f" The group is stuck in {counted(len(others), 'more partition')}."
         # Only the member knows which message it fails on, so a complete command could skip a good one.

@@ -94,7 +94,9 @@ def waiting(partition, offset, owner="one", age=1000):
         pytest.param(lambda step: [waiting(0, 0), waiting(1, step)], [], id="busy elsewhere"),
         pytest.param(lambda step: [waiting(0, 0), waiting(1, step, age=0)], [0], id="keeps up elsewhere"),
         pytest.param(lambda step: [waiting(0, 0), waiting(1, step, "two")], [0], id="another is busy"),
-        pytest.param(lambda step: [waiting(0, 0, "one" if step < 3 else "")], [0], id="removed while hung"),
+        pytest.param(lambda step: [waiting(0, 0, "one" if step < 28 else "")], [0], id="just left"),
+        pytest.param(lambda step: [waiting(0, 0, "one" if step < 25 else "")], [], id="left for good"),
+        pytest.param(lambda step: [waiting(0, 0, "" if 20 < step < 28 else "one")], [], id="back later"),
     ],
 )
 def test_stuck_partitions(observed, stuck):
@@ -102,3 +104,10 @@ def test_stuck_partitions(observed, stuck):
     for step in range(30):
         detector.observe(observed(step), 10)
     assert [each.position.where[1] for each, _ in detector.stuck] == stuck
+
+
+def test_member_that_has_left_is_not_called_stuck():
+    detector = StuckGroupDetector()
+    for owner in ["one"] * 20 + [""]:
+        detector.observe([waiting(0, 0, owner)], 10)
+    assert [each.consumer for each in detector.describe()] == [""]

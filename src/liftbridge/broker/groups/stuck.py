@@ -2,8 +2,9 @@
 
 A group is stuck in a partition if a message has waited there for `STUCK_SECONDS` while a member owned the
 partition, and the position has not moved. Only observed time counts, so neither an old backlog nor a wrong
-clock makes a group stuck. If the position has stood still and then loses its owner, the count continues,
-so a member that crashes on one message, or is removed because it hangs, is noticed.
+clock makes a group stuck. If the position has stood still and then loses its owner, the count continues for
+`RESTART_SECONDS`, so that a member is noticed that crashes on one message again and again. A member that has
+left is never named. A group that stays without members is not stuck, but unattended (`lag.py`).
 
 A member that advances through a backlog in one partition may take long to reach its others. They are not
 stuck meanwhile. Nor is a partition without a position: a client that stores no start may have begun at its
@@ -23,6 +24,8 @@ from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.proto import cluster_pb2
 
 STUCK_SECONDS = 120.0
+# The time that a member may need to restart.
+RESTART_SECONDS = 30.0
 # A member is busy if it advances in a partition, and still lags there by this much.
 BUSY_LAG_SECONDS = 30.0
 MAX_STUCK_LISTED = 100
@@ -47,35 +50,35 @@ class StuckGroupDetector:
     def __init__(self) -> None:
         self.stuck: list[tuple[GroupProgress, float]] = []
         self._offsets: dict[tuple[str, StreamPartition], int] = {}
-        self._stalled_owners: dict[ReaderPosition, str] = {}
+        self._without_owner: dict[ReaderPosition, float] = {}
         self._waited: dict[ReaderPosition, float] = {}
 
     def observe(self, progress: Sequence[GroupProgress], elapsed: float) -> None:
         """Update `stuck` from all positions, `elapsed` seconds after the previous call."""
         waiting = [
-            partition._replace(owner=partition.owner or self._stalled_owners.get(partition.position, ""))
+            partition
             for partition in progress
             if partition.backlog.oldest_ns and partition.position.offset != NO_POSITION
         ]
         busy = {
             (partition.position.group, partition.owner) for partition in waiting if self._is_busy(partition)
         }
+        self._without_owner = {
+            position: self._without_owner.get(position, 0.0) + elapsed
+            for position, _, owner, _ in waiting
+            if not owner
+        }
         waited = {}
         for position, _, owner, _ in waiting:
-            if position not in self._waited or (position.group, owner) in busy:
-                waited[position] = 0.0
+            before = self._waited.get(position)
+            if owner:
+                counts = before is not None and (position.group, owner) not in busy
             else:
-                waited[position] = self._waited[position] + (elapsed if owner else 0.0)
+                counts = bool(before) and self._without_owner[position] <= RESTART_SECONDS
+            waited[position] = (before or 0.0) + elapsed if counts else 0.0
         self._waited = waited
-        self._stalled_owners = {
-            partition.position: partition.owner for partition in waiting if waited[partition.position]
-        }
         self._offsets = {(group, where): offset for where, offset, group in waited}
-        stuck = [
-            partition
-            for partition in waiting
-            if partition.owner and waited[partition.position] >= STUCK_SECONDS
-        ]
+        stuck = [partition for partition in waiting if waited[partition.position] >= STUCK_SECONDS]
         self.stuck = sorted(
             ((partition, waited[partition.position]) for partition in stuck), key=lambda pair: -pair[1]
         )

@@ -138,7 +138,7 @@ class StuckGroup:
     stream: str
     partition: int
     consumer: str
-    """The member that owns the partition."""
+    """The member that owns the partition, or empty if it has just left."""
     offset: int
     """The oldest unhandled message. The member may be failing on a later one of the same batch."""
     seconds: int
