@@ -1,5 +1,6 @@
 """Requests to one server, to several, and to the leaders of partitions."""
 
+import pytest
 import trio
 from routers import Routers
 
@@ -63,7 +64,7 @@ async def test_each_leader_gets_one_question(autojump_clock):
     routers = greeting("own", "other")
     routers.leaders = {0: "other", 1: "own", 2: "other", 3: ""}
     found = await routers["own"].ask_leaders("t", range(4), GREET, str, 5)
-    assert (sorted(found.answers), found.pending) == (["other [0, 2]", "own [1, 3]"], {})
+    assert (sorted(found.answers), found.pending) == (["other [0, 2]", "own [1]", "own [3]"], {})
 
 
 async def test_only_open_partitions_are_asked_about_again_at_their_new_leader(autojump_clock):
@@ -76,6 +77,36 @@ async def test_only_open_partitions_are_asked_about_again_at_their_new_leader(au
 
     found = await routers["own"].ask_leaders("t", range(2), GREET, str, 5, prepare=prepare)
     assert (found.answers, attempts) == (["own [1]", "new [0]"], [[0, 1], [0], [0]])
+
+
+@pytest.mark.parametrize(
+    ("leaders", "obstacle"),
+    [
+        (("own", ""), (1, "nobody leads it")),
+        (("own", "new", "dead"), (2, "its leader dead does not answer")),
+        (("own", "new"), (1, "its leader new runs, but has not taken it over yet")),
+    ],
+)
+async def test_healthy_server_is_not_blamed_for_a_missing_answer(autojump_clock, leaders, obstacle):
+    routers = greeting("own", "new", "dead")
+    routers.leaders, routers.down = dict(enumerate(leaders)), {"dead"}
+    found = await routers["own"].ask_leaders(
+        "t", routers.leaders, GREET, str, 5, is_final=lambda numbers, _: numbers == [0]
+    )
+    assert found.obstacle() == obstacle
+
+
+async def test_successor_is_not_blamed_for_the_time_that_a_silent_leader_has_used_up(autojump_clock):
+    routers = greeting("own", "old", "new")
+    routers.leaders = {0: "old"}
+
+    async def fail_over():
+        routers.leaders[0] = "new"
+        await trio.sleep_forever()
+
+    routers.faults["old"] = fail_over
+    found = await routers["own"].ask_leaders("t", [0], GREET, str, 5)
+    assert found.obstacle() == (0, "its leader old does not answer")
 
 
 async def test_last_response_is_returned_at_the_timeout(autojump_clock):

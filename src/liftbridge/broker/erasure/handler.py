@@ -446,17 +446,18 @@ class EraseHandler:
 
         question = self._question(stream, metadata, offsets, 0)
         question.skips_keys = not checks_keys
-        plan = await self._requests.ask_leader(
+        responses = await self._requests.ask_leaders(
             stream.name,
-            metadata.id,
+            [metadata.id],
             PLAN_ERASURE,
-            question,
+            lambda _: question,
             LEADER_TIMEOUT,
-            is_final=lambda plan: plan.leads,
+            is_final=lambda _, plan: plan.leads,
             prepare=prepare,
         )
-        if isinstance(plan, NoResponse) or not plan.leads:
-            raise leader_unavailable("nothing was erased", where, self._resolve(request)[1].leader)
+        if responses.pending:
+            raise leader_unavailable("nothing was erased", stream.name, responses)
+        (plan,) = responses.answers
         if offsets and offsets[-1] > plan.high_watermark:
             last = (
                 f"the last one has offset {plan.high_watermark}"

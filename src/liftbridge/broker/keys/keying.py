@@ -23,6 +23,7 @@ from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
+from liftbridge.broker.stream_info.offsets import leader_unavailable
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.state import ClusterState
@@ -115,10 +116,7 @@ class StreamKeying:
                 prepare=partial(self._pausing.resume_paused, stream.name),
             )
             if responses.pending:
-                text = f"the leader of partition {min(responses.pending)} does not answer"
-                raise MetadataError(
-                    Reason.FAILED_PRECONDITION, f"{refusal}: {text}; see `liftbridge cluster status`"
-                )
+                raise leader_unavailable(refusal, stream.name, responses)
             for result in (each for answer in responses.answers for each in answer.partitions):
                 if result.problem:
                     text = f"{refusal}: in partition {result.partition}, {result.problem}"

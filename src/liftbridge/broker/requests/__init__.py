@@ -9,7 +9,7 @@ bytes, through a third server if a link is broken (`detours.py`).
 from .declarations import BYTES, NOTHING, TEXT, Answer, BulkAnswer, Codec, PeerRequest, Question
 from .detours import DetourTable
 from .failures import NoResponse, RequestDeclinedError, ResponseLostError, UnreachableError
-from .router import RequestRouter, answered
+from .router import LeaderResponses, RequestRouter, answered
 
 __all__ = [
     "BYTES",
@@ -19,6 +19,7 @@ __all__ = [
     "BulkAnswer",
     "Codec",
     "DetourTable",
+    "LeaderResponses",
     "NoResponse",
     "PeerRequest",
     "Question",

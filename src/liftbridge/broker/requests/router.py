@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic
 
@@ -33,10 +33,30 @@ class LeaderResponses(Generic[Answer]):
     Attributes:
         answers: the final answers, each of which covers one or more partitions.
         pending: the last response for each partition that has no final answer.
+        asked: for each partition, the leader that this response is from, or "" if it had none.
     """
 
     answers: list[Answer]
     pending: dict[int, Answer | NoResponse]
+    asked: dict[int, str] = field(default_factory=dict)
+
+    def obstacle(self) -> tuple[int, str]:
+        """Return a pending partition, and a phrase that says why it has no final answer.
+
+        A missing or silent leader is named first, because a leader that is not ready may be waiting for it.
+        """
+        causes = []
+        for number, response in self.pending.items():
+            leader = self.asked.get(number)
+            if leader is None:
+                causes.append((2, number, "it is paused and has not resumed yet"))
+            elif not leader:
+                causes.append((0, number, "nobody leads it"))
+            elif isinstance(response, NoResponse):
+                causes.append((1, number, f"its leader {leader} does not answer"))
+            else:
+                causes.append((3, number, f"its leader {leader} runs, but has not taken it over yet"))
+        return min(causes)[1:]
 
 
 class RequestRouter:
@@ -119,7 +139,8 @@ class RequestRouter:
         """Send each leader of some partitions one question about all of its own, for up to `seconds`.
 
         A partition is asked about again, at whichever server leads it by then, until it has a final answer.
-        While the metadata names no leader, this server is asked: during its shutdown it may still lead.
+        While the metadata names no leader, this server is asked: during its shutdown it may still lead. That
+        is a question of its own, so that those partitions do not hold up the ones that this server leads.
 
         Arguments:
             question: returns the question about a leader's partitions.
@@ -133,9 +154,10 @@ class RequestRouter:
 
         async def ask(leader: str) -> None:
             led = by_leader[leader]
-            response = await self.ask(leader, kind, question(led))
+            response = await self.ask(leader or self.own, kind, question(led))
             if isinstance(response, NoResponse) or not is_final(led, response):
                 responses.pending.update(dict.fromkeys(led, response))
+                responses.asked.update(dict.fromkeys(led, leader))
                 return
             responses.answers.append(response)
             for number in led:
@@ -147,7 +169,9 @@ class RequestRouter:
                     await prepare(list(responses.pending))
                 by_leader.clear()
                 for number in responses.pending:
-                    by_leader[self._leader_of(stream, number) or self.own].append(number)
+                    leader = self._leader_of(stream, number)
+                    responses.asked.setdefault(number, leader)
+                    by_leader[leader].append(number)
                 await _run_all(ask, list(by_leader))
                 if not (retry and responses.pending):
                     break

@@ -273,7 +273,7 @@ class StreamEditor:
         active = [metadata.id for metadata in stream.partitions if not metadata.paused]
         question = partial(about_partitions, state, stream)
         responses = await self._requests.ask_leaders(stream.name, active, READY, question, LEADER_TIMEOUT)
-        silent = {state.partition(stream.name, number).leader for number in responses.pending} - {""}
+        silent = {responses.asked[number] for number in responses.pending} - {""}
         return sorted(silent), [line for answer in responses.answers for line in answer.splitlines()]
 
     async def _wait_applied(self, stream: StreamRecord) -> None:

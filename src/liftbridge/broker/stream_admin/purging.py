@@ -116,11 +116,7 @@ class StreamPurger:
             prepare=partial(self._pausing.resume_paused, stream.name),
         )
         if responses.pending:
-            missing = min(responses.pending)
-            where = f"partition {missing} of stream {stream.name!r}"
-            raise leader_unavailable(
-                "nothing was removed", where, state.partition(stream.name, missing).leader
-            )
+            raise leader_unavailable("nothing was removed", stream.name, responses)
         positions = (position for answer in responses.answers for position in answer.partitions)
         return sorted(positions, key=lambda position: position.partition)
 

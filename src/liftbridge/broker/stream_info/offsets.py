@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.replicas import ReplicaManager
-from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.requests import LeaderResponses, NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.stream_info.describer import StreamDescriber
 from liftbridge.broker.stream_info.lookup import StreamPartition
 from liftbridge.broker.time_slices import in_slices
@@ -121,8 +122,9 @@ class PartitionOffsetLookup:
         return internal_pb2.OffsetAnswer(offset=offset)
 
 
-def leader_unavailable(outcome: str, partition: str, leader: str) -> MetadataError:
+def leader_unavailable(outcome: str, stream: str, responses: LeaderResponses[Any]) -> MetadataError:
     """Return the error for a request that failed because a partition has no responding leader."""
-    cause = f"its leader {leader} does not answer" if leader else "nobody leads it"
-    text = f"{outcome}: {partition} cannot be asked, because {cause}; see `liftbridge cluster status`"
+    number, cause = responses.obstacle()
+    where = f"partition {number} of stream {stream!r}"
+    text = f"{outcome}: {where} cannot be asked, because {cause}; see `liftbridge cluster status`"
     return MetadataError(Reason.FAILED_PRECONDITION, text)
