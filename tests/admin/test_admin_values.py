@@ -5,7 +5,18 @@ from datetime import datetime, timedelta, timezone
 import pytest
 
 from liftbridge.admin.formatting import bytes_as_text, plain
-from liftbridge.admin.values import duration, header, parse_time, seconds, size, start_position, stop_position
+from liftbridge.admin.values import (
+    duration,
+    header,
+    message_headers,
+    parse_time,
+    purge_limit,
+    seconds,
+    size,
+    start_position,
+    stop_position,
+    time_value,
+)
 from liftbridge.util.formatting import time_as_text
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=timezone.utc)
@@ -81,6 +92,26 @@ def test_valid_positions_are_parsed():
     for wrong in ("new", "earliest", "-1", "1.5", "²"):
         with pytest.raises(ValueError, match="is not a position"):
             stop_position(wrong)
+
+
+@pytest.mark.parametrize("parse", [start_position, purge_limit, time_value])
+@pytest.mark.parametrize("text", ["0450-01-01T00:00:00Z", "9000-01-01T00:00:00Z"])
+def test_time_that_no_timestamp_can_hold_is_rejected(parse, text):
+    with pytest.raises(ValueError, match="write a year from 1678 to 2261"):
+        parse(text)
+
+
+def test_read_may_stop_in_the_far_future():
+    assert stop_position("9999-12-30T00:00:00Z").timestamp() * 1e9 < 2**63
+
+
+@pytest.mark.parametrize(
+    ("names", "text"),
+    [(["a", "a"], "two values"), ([" "], "no name"), (["subject"], "itself"), (["reply"], "itself")],
+)
+def test_header_that_would_not_be_stored_is_rejected(names, text):
+    with pytest.raises(ValueError, match=text):
+        message_headers((name, b"%d" % number) for number, name in enumerate(names))
 
 
 def test_header_is_split_at_the_first_equals_sign():

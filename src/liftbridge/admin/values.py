@@ -7,10 +7,12 @@ message that lists the accepted forms.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from datetime import datetime, timedelta, timezone
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from liftbridge.admin.deferred import lc
+from liftbridge.protocol.names import ADDED_HEADERS
 from liftbridge.util.quantities import (
     DURATION_FORMS,
     INT64_MAX,
@@ -27,10 +29,15 @@ if TYPE_CHECKING:
     from liftbridge.client import ResetTarget, StartPosition, StopPosition, Timestamp
 
 
+_Position = TypeVar("_Position")
+
 _AGO = re.compile(r"(\S+) +ago")
 _OFFSET = re.compile(r"[0-9]+")
 _UNIX = re.compile(r"@([0-9]{1,19})(?:\.([0-9]{1,9}))?")
 MAX_OFFSET = INT64_MAX
+# A timestamp has 64 bits of nanoseconds, which cover these years.
+_FIRST_TIME = datetime(1678, 1, 1, tzinfo=timezone.utc)
+_LAST_TIME = datetime(2262, 1, 1, tzinfo=timezone.utc)
 TIME_FORMS = "a time such as 2026-03-01T12:00:00Z, '5m ago', now or @1772366400"
 
 
@@ -106,7 +113,18 @@ def unix_time(text: str) -> Timestamp:
 
 def time_value(text: str) -> datetime | Timestamp:
     """Parse a time in any of the forms in `TIME_FORMS`."""
-    return unix_time(text) if text.startswith("@") else parse_time(text, datetime.now(timezone.utc))
+    if text.startswith("@"):
+        return unix_time(text)
+    return _in_range(text, parse_time(text, datetime.now(timezone.utc)))
+
+
+def _in_range(text: str, found: _Position) -> _Position:
+    if isinstance(found, datetime) and not _FIRST_TIME <= found <= _LAST_TIME:
+        raise ValueError(
+            f"{text!r} is outside the range of message timestamps: write a year from "
+            f"{_FIRST_TIME.year} to {_LAST_TIME.year - 1}"
+        )
+    return found
 
 
 def start_position(text: str) -> StartPosition:
@@ -114,7 +132,7 @@ def start_position(text: str) -> StartPosition:
     words: dict[str, StartPosition] = {"new": "new", "earliest": "earliest", "latest": "latest"}
     if text in words:
         return words[text]
-    return _offset_or_time(text, "new, earliest, latest, an offset")
+    return _in_range(text, _offset_or_time(text, "new, earliest, latest, an offset"))
 
 
 def read_position(text: str) -> StartPosition:
@@ -130,8 +148,11 @@ def after_offset(text: str) -> int | None:
 
 
 def stop_position(text: str) -> StopPosition:
-    """Parse a stop position: `latest`, an offset or a time."""
-    return "latest" if text == "latest" else _offset_or_time(text, "latest, an offset")
+    """Parse a stop position: `latest`, an offset or a time. A year such as 9999 stands for no limit."""
+    if text == "latest":
+        return "latest"
+    found = _offset_or_time(text, "latest, an offset")
+    return _in_range(text, min(found, _LAST_TIME) if isinstance(found, datetime) else found)
 
 
 def purge_limit(text: str) -> int | datetime | Timestamp:
@@ -140,7 +161,7 @@ def purge_limit(text: str) -> int | datetime | Timestamp:
         duration(ago[1], deletes=True)
     if text in ("new", "earliest", "latest"):
         raise ValueError(f"{text!r} is neither an offset nor a time; --all removes all messages")
-    return _offset_or_time(text, "an offset")
+    return _in_range(text, _offset_or_time(text, "an offset"))
 
 
 def _offset_or_time(text: str, words: str) -> int | datetime | Timestamp:
@@ -162,6 +183,19 @@ def header(text: str) -> tuple[str, bytes]:
     if not name or not sign:
         raise ValueError(f"{text!r} is not a header: write NAME=VALUE")
     return check_text(name), raw_bytes(value)
+
+
+def message_headers(pairs: Iterable[tuple[str, bytes]]) -> dict[str, bytes]:
+    """Return the headers of a message to publish. Raises ValueError for one that would not be stored."""
+    headers: dict[str, bytes] = {}
+    for name, value in pairs:
+        if not name.strip():
+            raise ValueError("a header has no name: give it one, or remove it")
+        if name in ADDED_HEADERS:
+            raise ValueError(f"the server sets the header {name!r} itself: choose another name")
+        if headers.setdefault(name, value) != value:
+            raise ValueError(f"the header {name!r} has two values, but a message stores only one: join them")
+    return headers
 
 
 def raw_bytes(text: str) -> bytes:

@@ -366,6 +366,8 @@ def test_invalid_json_message_is_rejected(shared, stubs, tmp_path, line, text):
         (("s", "--file", "/nonexistent/f"), "/nonexistent/f"),
         (("s", "--file", "/"), "Is a directory"),
         (("s", "x", "--header", "novalue"), "NAME=VALUE"),
+        (("s", "x", "--header", "a=1", "--header", "a=2"), "'a' has two values"),
+        (("s", "x", "--header", "reply=me"), "sets the header 'reply' itself"),
         (("s", "--ack", "some"), "invalid choice"),
         ((), "required: name"),
     ],

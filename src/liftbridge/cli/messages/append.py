@@ -6,7 +6,7 @@ import argparse
 
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
-from liftbridge.admin.values import after_offset, check_text, header, raw_bytes
+from liftbridge.admin.values import after_offset, check_text, header, message_headers, raw_bytes
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import CommandParser, argument
 from liftbridge.cli.common.session import add_client_action, completes
@@ -52,7 +52,7 @@ async def _append(options: argparse.Namespace, client: lc.Client, output: Comman
             options.key,
             options.values,
             after=getattr(options, "after", lc.ANY_OFFSET),
-            headers=dict(options.header),
+            headers=message_headers(options.header),
             ack_policy=lc.AckPolicy[options.ack.upper()],
         )
     except ValueError as error:

@@ -20,7 +20,7 @@ from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.publishing.csv_input import separator_value
 from liftbridge.admin.publishing.input_formats import INPUT_FORMATS
 from liftbridge.admin.publishing.text_input import known_encoding
-from liftbridge.admin.values import MAX_OFFSET, check_text, duration, header, time_value
+from liftbridge.admin.values import MAX_OFFSET, check_text, duration, header, message_headers, time_value
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
 from liftbridge.cli.common.session import add_connection, completes, run, run_local
 from liftbridge.cli.messages.publish.to_nats import publish_to_nats
@@ -207,3 +207,7 @@ def _check(options: argparse.Namespace) -> None:
         wrong = "everybody on this machine can see a secret in --nats: put it into a file for --nats-creds"
     if wrong:
         raise CommandError(wrong, ExitStatus.USAGE)
+    try:
+        message_headers(options.header)
+    except ValueError as error:
+        raise CommandError(f"--header: {error}", ExitStatus.USAGE) from None
