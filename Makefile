@@ -25,8 +25,8 @@ help:
 	@echo "make clean   remove all build output and .venv, but keep ./data"
 	@echo
 	@echo "Longer tests, benchmarks and packaging:"
-	@echo "make test-all  make test, then all other tests, with the previous release, other clients and a browser"
-	@echo "make test-long  soak tests at full length, and upgrades and rollbacks at each stage"
+	@echo "make test-all  make test, then the extended suite, with the previous release, other clients and a browser"
+	@echo "make test-long  the exhaustive suite, which test-all leaves out, and soak tests at full length"
 	@echo "make mutants  list the mutations of MUTANTS='liftbridge.core.raft.quorum.*' that no test detects"
 	@echo "make torture test the log under kills, disk errors and power loss, for about an hour"
 	@echo "make sim     run the Raft core in SEEDS=10000 simulated clusters"
@@ -98,8 +98,9 @@ test-all: test
 	$(BIN)/python -m pytest --numprocesses 3 --suite extended -m long
 
 test-long: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
-test-long: $(VENV)/.test
-	$(BIN)/python -m pytest -m "long or soak or hypothesis"
+test-long: WORKERS = $(CORES)
+test-long: build $(VENV)/.test
+	$(PYTEST_BY_FILE) -m "long or soak or hypothesis or exhaustive or sample"
 
 MUTANTS ?= liftbridge.core.raft.*
 mutants: $(VENV)/.test

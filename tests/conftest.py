@@ -165,6 +165,8 @@ def _uses_one_address(item):
 
 def pytest_collection_modifyitems(config, items):
     """Keep the selected tests, and order their files identically in all workers."""
+    if suites.selected:
+        suites.mark_unsampled_cases(items)
     kept, deselected = [], []
     for item in items:
         suite = suites.suite_of(item.path, {mark.name for mark in item.iter_markers()})

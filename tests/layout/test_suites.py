@@ -1,5 +1,6 @@
 """Each test is in one suite, and the quick one downloads nothing."""
 
+import itertools
 from functools import partial
 
 import browser
@@ -7,7 +8,7 @@ import client_builds
 import pytest
 import released
 import suites
-from suites import TESTS, may_contain, suite_of
+from suites import TESTS, covering_cases, may_contain, suite_of
 
 
 def test_extended_folders_exist():
@@ -24,6 +25,8 @@ def test_extended_folders_exist():
         ("system/server/test_new.py", [], "extended"),
         ("system/server/test_new.py", ["quick"], "quick"),
         ("system/server/test_new.py", ["quick", "long"], "extended"),
+        ("core/test_new.py", ["exhaustive"], "exhaustive"),
+        ("system/server/test_new.py", ["long", "exhaustive"], "exhaustive"),
         ("layout/test_new.py", ["slow"], "layout"),
     ],
 )
@@ -33,6 +36,14 @@ def test_new_test_has_a_suite_that_imports_its_file(file, marks, suite, tmp_path
     path.write_text("".join(f"@pytest.mark.{mark}\n" for mark in marks))
     assert suite_of(path, marks) == suite
     assert may_contain(path, suite)
+
+
+def test_sample_of_a_matrix_has_every_value_and_repeats_them_in_turn():
+    matrix = itertools.product("abcd", "13", "xy")
+    cases = {"".join(each): dict(zip(("fault", "size", "way"), each, strict=True)) for each in matrix}
+    chosen = covering_cases(cases)
+    assert len(chosen) == 4
+    assert sorted("".join(chosen)) == sorted("abcd" + "1133" + "xxyy")
 
 
 @pytest.mark.parametrize(

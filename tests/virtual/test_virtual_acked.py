@@ -182,6 +182,16 @@ async def replace_congested_leader(cluster, cause, **settings):
     return await run.finish()
 
 
+@pytest.mark.sample(
+    "slow-network",
+    "full-disk",
+    "nats-refused",
+    "journal-syncs-fail",
+    "log-syncs-fail",
+    "stop",
+    "elect",
+    "reassign",
+)
 @pytest.mark.parametrize("cause", CAUSES)
 @scenario
 async def test_live_leader_hands_over_what_it_has_acked(cluster, cause):
@@ -189,6 +199,7 @@ async def test_live_leader_hands_over_what_it_has_acked(cluster, cause):
     assert not lost, f"{len(lost)} acked messages are lost"
 
 
+@pytest.mark.sample("stop-other", "journal-syncs-fail-controller")
 @pytest.mark.parametrize(
     ("cause", "role"),
     [
@@ -237,6 +248,7 @@ async def test_impaired_leader_hands_over_during_an_upgrade(cluster):
     assert not lost, f"{len(lost)} acked messages are lost"
 
 
+@pytest.mark.sample("cut-off")
 @pytest.mark.parametrize("cause", EXCUSED_CAUSES)
 @scenario
 async def test_only_a_dead_or_cut_off_leader_is_excused(cluster, cause):

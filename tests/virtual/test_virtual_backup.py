@@ -36,6 +36,7 @@ async def check_complete_backup(client):
     assert (notes, export.saved, export.messages) == ([], [STREAM], 6)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("fault", ["kill", "pause", "cut_off"])
 @pytest.mark.parametrize("victim", ["s2", "s3"], ids=["messages", "cursors"])
 @scenario

@@ -91,12 +91,12 @@ async def unreachable_pairs(name):
 
 
 def single_link_cases():
-    """Return all combinations, of which one for each pair of roles and each fault is not marked as long."""
+    """Return all combinations. The extended suite has one for each pair of roles and each fault."""
     quick = set(zip(ROLES, LINK_FAULTS, itertools.cycle("353"), itertools.cycle(("0.15", "0.001"))))
     cases = [(*each, "3", "0.15") for each in itertools.product(ROLES, LINK_FAULTS)]
     cases += [(roles, "silent", "5", "0.001") for roles in ROLES]
     return [
-        pytest.param(*case, marks=() if case in quick else pytest.mark.long)
+        pytest.param(*case, marks=() if case in quick else pytest.mark.exhaustive)
         for case in sorted({*quick, *cases})
     ]
 
@@ -186,7 +186,7 @@ async def expect_recovery(cluster, *names):
 
 @pytest.mark.parametrize(
     ("leader", "interval"),
-    [("controller", "0"), ("other", "0"), pytest.param("other", "20", marks=pytest.mark.long)],
+    [("controller", "0"), ("other", "0"), pytest.param("other", "20", marks=pytest.mark.exhaustive)],
 )
 @scenario
 async def test_followers_replace_a_leader_that_reaches_neither(cluster, leader, interval):

@@ -56,6 +56,7 @@ async def check_live_beside(progress, publish, max_delay):
     assert (progress.bytes - before) / (trio.current_time() - began) > 0.85 * RATE
 
 
+@pytest.mark.sample("0.15-0", "0.03-200")
 @pytest.mark.parametrize(("round_trip", "calls"), [("0.03", "0"), ("0.15", "0"), ("0.03", "200")])
 @scenario
 async def test_live_messages_pass_the_upload_of_their_client(cluster, round_trip, calls):

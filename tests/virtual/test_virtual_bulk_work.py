@@ -247,6 +247,14 @@ def draw_case(choices):
     }
 
 
+@pytest.mark.sample(
+    "group-30-10",
+    "backup-30-10",
+    "mirror-30-10",
+    "refill-30-10",
+    "relayed_reader-30-10",
+    "forwarded_publisher-30-10",
+)
 @pytest.mark.parametrize(("milliseconds", "megabits"), [("30", "10")])
 @pytest.mark.parametrize("work", KINDS)
 @scenario

@@ -21,6 +21,7 @@ async def move(client, partitions, *replicas):
     await until(has_moved)
 
 
+@pytest.mark.sample("fast-8", "slow-1")
 @pytest.mark.parametrize(("disk", "partitions"), [("fast", 1), ("fast", 8), ("slow", 1)])
 @scenario
 async def test_catch_up_uses_the_capacity_that_is_left(cluster, disk, partitions):

@@ -27,6 +27,7 @@ async def keyed_sender(stack, client, way):
     return send
 
 
+@pytest.mark.sample
 @both_ways
 @pytest.mark.parametrize(("size", "pause"), [(1, INTERVAL + 0.1), (1, 0.1), (3, 0.1)])
 @scenario

@@ -121,6 +121,7 @@ async def test_leader_of_the_cursors_that_declines_while_it_starts_is_asked_agai
     assert counts[SET.name] and counts[FETCH.name]
 
 
+@pytest.mark.sample("kill", "cut_off")
 @pytest.mark.parametrize("fault", ["kill", "pause", "cut_off", "stop"])
 @scenario
 async def test_last_commit_is_stored_through_a_failover_of_the_cursors(cluster, fault):

@@ -90,6 +90,7 @@ async def work(script, client):
         await worker.__aexit__(None, None, None)
 
 
+@pytest.mark.sample("one-address", "far-servers")
 @pytest.mark.parametrize("layout", LAYOUTS)
 @scenario
 async def test_a_hundred_partitions_take_few_more_round_trips_than_one(cluster, layout):

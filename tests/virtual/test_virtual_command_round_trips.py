@@ -175,6 +175,7 @@ def test_every_command_is_measured_or_visits_no_partitions():
     assert names - measured == VISITS_NONE.keys() | MEASURED_ELSEWHERE.keys()
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("layout", ["one-address", "far-servers"])
 @pytest.mark.parametrize("commands", SCRIPTS)
 @scenario

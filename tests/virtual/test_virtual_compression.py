@@ -55,6 +55,7 @@ async def test_forwarded_batches_of_compressed_streams_are_compressed(cluster, c
     assert await all_values("s2") == VALUES
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("compression", ["gzip", "zstd"])
 @pytest.mark.parametrize("seems_proxied", [False, True])
 @scenario
@@ -91,6 +92,7 @@ async def test_relayed_subscription_is_compressed(cluster, encoding):
     assert received["client"] < SIZE / 5
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("encoding", ["gzip", "zstd"])
 @pytest.mark.parametrize("method", ["SubscribeBatches", "Consume"])
 @scenario

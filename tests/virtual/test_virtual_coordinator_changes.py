@@ -16,6 +16,7 @@ def metadata(cluster, name):
         return services[ClusterService].controller
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("is_controller", [False, True])
 @pytest.mark.parametrize(("how", "seconds"), [("stop", 1), ("kill", 6), ("pause", 6)])
 @scenario

@@ -12,6 +12,7 @@ from liftbridge.client._subscribe.coverage import report_uncovered
 from liftbridge.protocol.coverage import Period
 
 
+@pytest.mark.sample("pause", "cut_off")
 @pytest.mark.parametrize("fault", ["kill", "pause", "cut_off"])
 @scenario
 async def test_period_is_unknown_while_the_leader_is_silent(cluster, fault):

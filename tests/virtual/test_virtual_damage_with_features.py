@@ -30,6 +30,7 @@ async def read_in_group(client, count):
         return [(await anext(messages)).value for _ in range(count)]
 
 
+@pytest.mark.sample("group", "mirror")
 @pytest.mark.slow
 @pytest.mark.parametrize("reader", ["group", "mirror", "copy"])
 @scenario

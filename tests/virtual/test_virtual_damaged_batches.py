@@ -23,6 +23,7 @@ from virtual_cluster.steps import STREAM, numbers, prepare, publish, read_all, r
 from liftbridge.log.layout import BATCH_HEADER, BATCH_MAGIC
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("segment_bytes", ["1", "1000000"])
 @pytest.mark.parametrize("replicas", ["1", "3"])
 @scenario
@@ -50,6 +51,7 @@ async def test_message_ids_in_and_after_damage_are_known_after_a_restart(cluster
     assert [ack.offset for ack in acks] == ([0, 1, 2] if replicas == "3" else [0, 3, 2])
 
 
+@pytest.mark.sample
 @scenario
 @pytest.mark.parametrize("damaged", ["last", "earlier"])
 @pytest.mark.parametrize("role", ["leader", "follower"])

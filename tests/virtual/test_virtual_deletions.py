@@ -228,6 +228,7 @@ async def test_erased_key_with_a_long_history_leaves_the_mirror_and_can_begin_ag
 # Expiry.
 
 
+@pytest.mark.sample("failover", "edit", "truncation")
 @pytest.mark.parametrize("fault", ["none", "failover", "restart", "edit", "truncation"])
 @scenario
 async def test_expiry_appends_one_tombstone(cluster, fault):

@@ -54,6 +54,7 @@ async def break_link_and_settle(cluster, fault="silent"):
     await trio.sleep(10)
 
 
+@pytest.mark.sample("silent-from-first", "reset")
 @pytest.mark.parametrize("fault", LINK_FAULTS)
 @scenario
 async def test_queues_cursors_and_commands_work_at_both_ends(cluster, fault):

@@ -37,6 +37,7 @@ from liftbridge.protocol.keys import partition_of_key
 from liftbridge.protocol.reasons import TRAILER, Reason
 
 
+@pytest.mark.sample("controller-other", "leader-other", "follower-controller")
 @pytest.mark.parametrize(
     ("whose", "leader"),
     [("controller", "controller"), ("controller", "other"), ("leader", "other"), ("follower", "controller")],

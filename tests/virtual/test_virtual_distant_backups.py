@@ -215,6 +215,7 @@ async def test_a_request_waits_for_the_one_that_it_has_overtaken(cluster):
     assert await all_values("s1") == [b"5", b"7", b"9"]
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("fault", ["kill", "cut_off"])
 @pytest.mark.parametrize("route", ["direct", "relayed"])
 @scenario
@@ -234,6 +235,7 @@ async def test_a_restore_keeps_its_order_when_the_leader_changes(cluster, route,
     await check_restored(cluster, blocks, "s3")
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 @pytest.mark.parametrize("victim", ["s1", "s2", "s3"])
 @scenario

@@ -89,6 +89,7 @@ async def expect_shared_link(cluster, client, round_trip, rate, *, round_trips=5
     assert max(times) < 2 * limit, text
 
 
+@pytest.mark.sample("1-0.03", "40-0.15")
 @pytest.mark.parametrize(("partitions", "round_trip"), [("1", "0.03"), ("12", "0.03"), ("40", "0.15")])
 @scenario
 async def test_ack_takes_one_round_trip(cluster, partitions, round_trip):
@@ -123,6 +124,7 @@ async def test_refills_from_two_leaders_yield_to_live_acks(cluster):
                 await expect_shared_link(cluster, client, *NARROW)
 
 
+@pytest.mark.sample("narrower", "wider")
 @pytest.mark.parametrize("change", ["narrower", "farther", "wider"])
 @scenario
 async def test_refill_follows_a_change_of_the_link(cluster, change):
@@ -185,6 +187,7 @@ async def test_live_messages_pass_between_the_pieces_of_large_ones(cluster):
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.sample("deleted", "restarted")
 @pytest.mark.parametrize("event", ["deleted", "moved", "purged", "restarted"])
 @scenario
 async def test_batch_that_is_given_up_between_its_pieces_blocks_no_other(cluster, event):

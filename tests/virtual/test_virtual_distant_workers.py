@@ -38,6 +38,7 @@ async def measure_rate(cluster, duration, *, settling=3, seconds=3, **arguments)
     return rate
 
 
+@pytest.mark.sample("0.15-0.05-10-single", "0.15-0.01-1-mostly empty", "0.15-0.01-1-ordered")
 @pytest.mark.parametrize(
     ("round_trip", "duration", "concurrency", "layout"),
     [

@@ -73,6 +73,7 @@ async def test_partitions_share_one_search_for_the_letters_of_a_key(cluster):
     assert (found, read.count(0), holders(cluster)) == ([[], [], [1], [], []], 1, [])
 
 
+@pytest.mark.sample
 @EITHER
 @pytest.mark.parametrize("delay", [0.0, 0.6])
 @scenario

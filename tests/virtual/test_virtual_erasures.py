@@ -53,6 +53,7 @@ async def consume_at_follower(values):
         await trio.sleep(0.1)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("erased", ["offset", "key"])
 @pytest.mark.parametrize("fault", ["stall", "stall-without-controller", "late-leader"])
 @pytest.mark.parametrize("call", ["Subscribe", "Consume"])
@@ -88,6 +89,7 @@ async def test_follower_that_misses_an_erasure_does_not_deliver_the_message(clus
         assert SECRET not in values
 
 
+@pytest.mark.sample("stall", "late-leader")
 @pytest.mark.parametrize("fault", ["stall", "stall-without-controller", "late-leader"])
 @scenario
 async def test_stalled_server_drops_an_erased_message_that_it_relays_to_a_member(cluster, fault):

@@ -67,6 +67,7 @@ async def test_value_from_a_slow_clock_leaves_no_replica_without_a_tombstone(clu
         await poll(lambda: expiry_tombstones("s2"))
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("seconds", [-1800, 1800])
 @pytest.mark.parametrize("server", ["s1", "s2"])
 @scenario

@@ -95,6 +95,7 @@ async def test_window_that_is_set_to_the_default_value_stays_fixed(cluster):
         assert await read(messages, 6 * MIB) < 1.2 * MIB / 0.15
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("round_trip", ["0.001", "0.15"])
 @pytest.mark.parametrize("kind", ["subscription", "all_partitions", "group"])
 @scenario
@@ -112,6 +113,7 @@ async def test_reader_that_stops_holds_what_it_took_in_two_round_trips(cluster, 
             await client.publish(LIVE, b"other calls go on")
 
 
+@pytest.mark.sample("adaptive-200000", "unlimited-100")
 @pytest.mark.parametrize(
     ("window", "value_bytes"), [("adaptive", "200000"), ("unlimited", "100"), ("unlimited", "200000")]
 )

@@ -115,6 +115,7 @@ SUBSCRIPTIONS = {
 }
 
 
+@pytest.mark.sample("member", "groups", "header")
 @pytest.mark.parametrize("readers", ["member", "groups", *SUBSCRIPTIONS])
 @scenario
 async def test_commits_wake_no_task(cluster, readers):
@@ -193,6 +194,7 @@ async def test_burst_beyond_the_window_wakes_no_task(cluster):
         assert counter.steps
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("follower", ["current", "distant", "late"])
 @pytest.mark.parametrize("removal", REMOVALS)
 @scenario
@@ -214,6 +216,7 @@ async def test_message_that_is_removed_while_the_window_is_full_is_not_delivered
         assert await commit_until(call, 8) == [[8]]
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("reader", ["deferred", "read-ahead"])
 @pytest.mark.parametrize("removal", REMOVALS)
 @scenario
@@ -267,6 +270,7 @@ async def test_read_quota_limits_a_deferred_reader(cluster):
 # Followers that are unfit.
 
 
+@pytest.mark.sample("slow-disk", "hung-logs", "no-controller")
 @pytest.mark.parametrize("fault", ["slow-disk", "full-disk", "hung-logs", "no-leader", "no-controller"])
 @scenario
 async def test_member_turns_to_the_leader_and_returns(cluster, fault):
@@ -427,6 +431,7 @@ async def test_gap_is_reported_and_counted(cluster, cause):
         assert position.lost == first - 2
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("follower", ["current", "late"])
 @pytest.mark.parametrize("removal", REMOVALS)
 @scenario
@@ -634,6 +639,7 @@ async def test_removal_waits_only_briefly_for_a_server_that_is_down(cluster, rem
             await remove(client, removal, 2)
 
 
+@pytest.mark.sample("s2-3", "s3-1")
 @pytest.mark.parametrize(("server", "replicas"), [(LEADER, 3), (FOLLOWER, 3), (FOLLOWER, 1)])
 @scenario
 async def test_slow_member_does_not_get_what_is_removed_after_it_was_read_ahead(cluster, server, replicas):

@@ -66,6 +66,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sample
 @NUMBERS
 @pytest.mark.parametrize("fault", FAULTS)
 @scenario
@@ -84,6 +85,7 @@ async def test_client_does_not_notice_the_failure_of_a_leader(cluster, fault, pr
     assert await all_values("s3") == values(0, 9)
 
 
+@pytest.mark.sample
 @NUMBERS
 @pytest.mark.parametrize("twin_leader", ["s1", "s2"])
 @scenario

@@ -18,6 +18,7 @@ ALONE = {"replication_factor": 1, "min_isr": 1}
 SETUPS = {"alone": ALONE, "off": {"config": OFF}, "group": {"group": "g"}}
 
 
+@pytest.mark.sample("alone-full-disk", "group-full-disk", "off-syncs-fail")
 @pytest.mark.parametrize(
     ("setup", "fault"),
     [*((setup, "full-disk") for setup in SETUPS), ("alone", "syncs-fail"), ("off", "syncs-fail")],
@@ -39,6 +40,7 @@ async def test_refused_messages_are_a_gap(cluster, setup, fault):
     assert 1 <= plain.gauge("nats_gaps_total") <= (1 if (setup, fault) == ("alone", "full-disk") else 4)
 
 
+@pytest.mark.sample("kill", "cut-from-servers")
 @pytest.mark.parametrize("fault", ["kill", "pause", "cut-from-servers"])
 @scenario
 async def test_time_without_a_leader_is_a_gap_in_a_load_balance_group(cluster, fault):
@@ -53,6 +55,7 @@ async def test_time_without_a_leader_is_a_gap_in_a_load_balance_group(cluster, f
     assert "other streams of the load-balance group" in "".join(world.lines)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("transfers", [0, 1, 2])
 @pytest.mark.parametrize("settings", ["default", "shared"])
 @scenario
@@ -144,6 +147,7 @@ async def test_status_shows_a_dated_gap_through_further_failures_until_the_strea
         assert "may be missing" not in repr(await client.cluster.status())
 
 
+@pytest.mark.sample("kill", "full-disk")
 @pytest.mark.parametrize("fault", ["kill", "nats-refused", "nats-forgotten", "full-disk"])
 @scenario
 async def test_stream_with_only_its_own_acks_raises_no_alarm(cluster, fault):
@@ -204,6 +208,7 @@ async def test_transfer_in_a_queue_group_is_a_gap_unless_nats_reroutes(cluster, 
     )
 
 
+@pytest.mark.sample("kill", "nats-forgotten")
 @pytest.mark.parametrize("fault", ["kill", "pause", "nats-forgotten"])
 @scenario
 async def test_messages_that_a_predecessor_fails_to_hand_over_are_a_gap(cluster, fault):

@@ -120,6 +120,7 @@ async def test_members_of_a_coordinator_that_declines_renewals_send_heartbeats(c
         assert (set(heartbeats), members.ends) == ({"m0", "m1"}, {})
 
 
+@pytest.mark.sample("kill", "stop")
 @pytest.mark.parametrize("fault", ["kill", "pause", "stop"])
 @scenario
 async def test_idle_members_outlast_their_coordinator(cluster, fault):

@@ -97,6 +97,7 @@ async def check_quota(readers):
     assert world.now() - began >= 0.9
 
 
+@pytest.mark.sample("syncs-0.4-controller")
 @pytest.mark.parametrize(
     ("fault", "role"),
     [

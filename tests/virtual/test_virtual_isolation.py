@@ -47,6 +47,7 @@ def draw_case(choices):
     return {"fault": choices.choice(list(FAULTS)), "role": choices.choice(("controller", "other"))}
 
 
+@pytest.mark.sample("full-disk-other", "syncs-2-controller")
 @pytest.mark.parametrize(
     ("fault", "role"),
     [

@@ -71,6 +71,7 @@ async def test_repeating_an_interrupted_edit_finds_the_key_that_it_missed(cluste
             await client.cluster.edit_stream(STREAM, keyed=True)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("ending", ["finishes", "dies"])
 @pytest.mark.parametrize("stray", ["before-the-fence", "never"])
 @scenario

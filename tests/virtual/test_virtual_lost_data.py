@@ -374,6 +374,7 @@ async def lose_without_controller(cluster, lose):
     await trio.sleep(1)
 
 
+@pytest.mark.sample("cut-power", "cut-stop", "deleted-kill")
 @pytest.mark.parametrize(
     ("loss", "end"), [("cut", "kill"), ("cut", "power"), ("cut", "stop"), ("deleted", "kill")]
 )

@@ -59,6 +59,7 @@ async def test_next_batch_waits_for_the_commit_unless_an_ack_could_be_sent_earli
             await until(lambda: {4, 5, 6} <= set(offsets))
 
 
+@pytest.mark.sample("power-loss-s2", "pause-s3")
 @pytest.mark.parametrize(
     ("fault", "victim"), [("kill", LEADER), ("power-loss", LEADER), ("stop", LEADER), ("pause", FOLLOWER)]
 )

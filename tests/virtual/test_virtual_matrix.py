@@ -65,6 +65,7 @@ async def choose_next_coordinator(cluster, name):
         await raw_rpc.call(name, "JoinConsumerGroup", groupId=earlier, consumerId="idle", streams=[STREAM])
 
 
+@pytest.mark.sample("old-copy@coordinator")
 @pytest.mark.parametrize("case", ["cut-outgoing@leader", "old-copy@coordinator", "syncs-fail@leader"])
 @scenario
 async def test_one_fault(cluster, case):

@@ -113,6 +113,7 @@ async def test_server_that_waits_for_a_majority_can_be_stopped(cluster):
     await assert_upgraded(cluster, *NAMES)
 
 
+@pytest.mark.sample("9.0", "13.0")
 @pytest.mark.parametrize("delay", [SESSION - 1, SESSION + 1, SESSION + 3, SESSION + 6])
 @scenario
 async def test_member_that_is_slow_to_start_joins_at_any_step(cluster, delay):
@@ -146,6 +147,7 @@ async def test_interrupted_finish_of_an_earlier_upgrade_does_not_count_as_the_le
     await assert_upgraded(cluster, *NAMES)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("victims", ["all", "controller"])
 @pytest.mark.parametrize("operations", range(1, 5))
 @scenario

@@ -221,6 +221,7 @@ async def test_status_says_when_all_replicas_depend_on_one_nats_server(cluster):
 # Faults.
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("under", [LEADER, FOLLOWER])
 @pytest.mark.parametrize("fault", NATS_FAULTS)
 @scenario
@@ -232,6 +233,7 @@ async def test_nats_server_fails(cluster, fault, under):
     await expect_no_loss(cluster, plain)
 
 
+@pytest.mark.sample("nats-server-killed-0.01", "nats-server-frozen-beyond-timeout")
 @pytest.mark.parametrize(
     ("fault", "seconds"),
     [("nats-server-killed", "0.01"), ("nats-server-frozen", "3"), ("nats-server-frozen", "beyond-timeout")],
@@ -247,6 +249,9 @@ async def test_nats_server_of_the_leader_returns_early_or_late(cluster, fault, s
     await expect_no_loss(cluster, plain)
 
 
+@pytest.mark.sample(
+    "nats-server-frozen-pause-s2-s2", "nats-server-killed-kill-s3-s2", "nats-machine-dies-power-loss-s2-s3"
+)
 @pytest.mark.parametrize(("under", "victim"), [(LEADER, LEADER), (FOLLOWER, LEADER), (LEADER, FOLLOWER)])
 @pytest.mark.parametrize(
     ("fault", "own_fault"), list(zip(NATS_FAULTS, ("pause", "kill", "power-loss"), strict=True))
@@ -307,6 +312,7 @@ async def test_leader_that_stops_without_nats_hands_over_nothing_out_of_order(cl
     assert await plain.finish(allow_gaps=True) == []
 
 
+@pytest.mark.sample("s3,s2,s1")
 @pytest.mark.parametrize("order", ["s1,s2,s3", "s3,s2,s1"])
 @scenario
 async def test_rolling_restarts_wait_only_for_readiness(cluster, order):
@@ -315,6 +321,7 @@ async def test_rolling_restarts_wait_only_for_readiness(cluster, order):
     await expect_no_loss(cluster, plain)
 
 
+@pytest.mark.sample("nats-server-killed")
 @pytest.mark.parametrize("fault", ["kill", "nats-server-killed"])
 @scenario
 async def test_traced_messages_are_the_same_on_every_route(cluster, fault):
@@ -334,6 +341,7 @@ async def test_traced_messages_are_the_same_on_every_route(cluster, fault):
 # Streams for which nobody retries.
 
 
+@pytest.mark.sample("append", "nats-acks")
 @pytest.mark.parametrize("how", ["publish", "append", "envelope", "nats-acks"])
 @scenario
 async def test_audit_keeps_what_another_stream_acks_while_its_leader_dies(cluster, how):
@@ -391,6 +399,7 @@ async def test_leader_of_still_empty_partitions_dies(cluster):
 # Losses that can only be reported.
 
 
+@pytest.mark.sample("nats-machine-dies")
 @pytest.mark.parametrize("fault", ["nats-server-killed", "nats-machine-dies"])
 @scenario
 async def test_only_replica_leaves_its_nats_server_and_reports_the_gap(cluster, fault):
@@ -410,6 +419,7 @@ async def test_only_replica_leaves_its_nats_server_and_reports_the_gap(cluster, 
     assert 0 < sum(end - begin for begin, end in plain.gaps) < 15
 
 
+@pytest.mark.sample("power-loss-with-nats")
 @pytest.mark.parametrize("fault", ["nats-machine-dies", "power-loss-with-nats"])
 @scenario
 async def test_load_balance_group_reports_a_period_with_all_its_losses(cluster, fault):
@@ -520,6 +530,7 @@ async def overlapping_episode(cluster):
     await wait_healthy(cluster)
 
 
+@pytest.mark.sample("overlapping")
 @pytest.mark.parametrize("faults", ["separate", "overlapping"])
 @scenario
 async def test_series_of_faults(cluster, faults):

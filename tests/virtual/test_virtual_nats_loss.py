@@ -22,6 +22,7 @@ from virtual_cluster.steps import (
 from virtual_cluster.world import world
 
 
+@pytest.mark.sample("other-refused", "other-silent")
 @pytest.mark.parametrize(
     ("leader", "how"), [("controller", "refused"), ("other", "refused"), ("other", "silent")]
 )
@@ -62,6 +63,7 @@ async def test_leader_without_nats_keeps_the_partitions_that_do_not_use_it(clust
     assert not leaderships(since=began), leaderships(since=began)
 
 
+@pytest.mark.sample("0", "1")
 @pytest.mark.parametrize("phase", ["0", "0.5", "1", "1.5"])
 @scenario
 async def test_silent_nats_leaves_a_margin_below_the_limit_of_ten_seconds(cluster, phase):
@@ -78,6 +80,7 @@ async def test_silent_nats_leaves_a_margin_below_the_limit_of_ten_seconds(cluste
             await until(has_moved)
 
 
+@pytest.mark.sample("5")
 @pytest.mark.parametrize("delay", ["4", "5", "6"])
 @scenario
 async def test_transfer_from_a_leader_with_silent_nats_does_not_keep_publishers_blocked(cluster, delay):

@@ -74,6 +74,7 @@ async def prompt_acks(cluster, stream):
         is_over = True
 
 
+@pytest.mark.sample("1-frozen-none", "3-killed-flowing", "3-frozen-flowing")
 @pytest.mark.parametrize("plain", ["none", "flowing"])
 @outages
 @sizes
@@ -100,6 +101,7 @@ async def test_acks_take_no_longer(cluster, size, how, plain):
     assert not leaderships(since=began, stream=PLAIN)
 
 
+@pytest.mark.sample
 @outages
 @sizes
 @scenario
@@ -125,6 +127,7 @@ async def test_groups_and_queues_work(cluster, size, how):
     assert await all_values("s1", stream=f"{STREAM}.dead") == [b"1"]
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("delay", ["0", "10"])
 @outages
 @sizes
@@ -153,6 +156,13 @@ async def check_recording(cluster, subject, stream):
         assert (await client.publish_to_subject(subject, b"")).stream == stream
 
 
+@pytest.mark.sample(
+    "killed-kill-0-4.5-flowing",
+    "frozen-kill-10-4.5-none",
+    "frozen-stop-10-1-flowing",
+    "killed-elect-10-1-none",
+    "frozen-elect-0-1-flowing",
+)
 @pytest.mark.parametrize("plain", ["none", "flowing"])
 @pytest.mark.parametrize(
     ("change", "delay", "limit"),
@@ -209,6 +219,7 @@ async def test_leader_with_a_bad_disk_is_replaced(cluster, fault):
             await until(has_moved)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize(("size", "restarted"), [("1", "s1"), ("3", "s1"), ("3", "s1,s2,s3")])
 @outages
 @scenario
@@ -245,6 +256,7 @@ async def test_copy_of_a_running_server_does_not_start(cluster):
     assert cluster.is_serving("s3")
 
 
+@pytest.mark.sample
 @sizes
 @pytest.mark.parametrize("link", ["refused", "silent"])
 @scenario
@@ -266,6 +278,7 @@ async def test_gap_covers_the_outage_although_the_log_has_grown(cluster, size, l
     assert max(map(float, ends)) < world.time_ns() / 1e9, "the gap is shown as it was recorded ahead"
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("listeners", ["on", "off"])
 @pytest.mark.parametrize("how", ["refused", "silent"])
 @scenario

@@ -56,6 +56,7 @@ async def test_copy_that_lacks_recent_metadata_is_recognized(cluster):
     await wait_healthy(cluster)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("policy", ["always", "never"])
 @pytest.mark.parametrize("copied", ["leader", "follower"])
 @scenario

@@ -111,6 +111,7 @@ async def test_publisher_leaves_a_server_without_nats(cluster):
                     assert (await (await publisher.send(b""))).offset == offset
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 @pytest.mark.parametrize("route", ["direct", "balancer"])
 @scenario

@@ -51,6 +51,7 @@ async def store_and_remove(cluster, removal):
     await poll(lambda: not files_with(cluster, "s2", REMOVED))
 
 
+@pytest.mark.sample
 @REMOVALS
 @pytest.mark.parametrize("restarts", [False, True])
 @scenario
@@ -70,6 +71,7 @@ async def test_follower_that_has_caught_up_takes_over(cluster, removal, restarts
     assert (await send("s1", b"last")).offset == offset + 1
 
 
+@pytest.mark.sample
 @REMOVALS
 @pytest.mark.parametrize("event", ["restart", "kill", "pause"])
 @scenario

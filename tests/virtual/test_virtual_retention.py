@@ -43,6 +43,7 @@ async def restart_all(cluster, seconds=0):
     await wait_healthy(cluster)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("size", ["1", "3"])
 @pytest.mark.parametrize("kind", ["plain", "restarted", "keyed", "expiry"])
 @scenario
@@ -73,6 +74,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("size", ["1", "3"])
 @pytest.mark.parametrize("state", ["running", "paused"])
 @pytest.mark.parametrize("change", CHANGES)
@@ -88,6 +90,7 @@ async def test_change_frees_the_space_on_all_replicas_before_the_next_check(clus
     assert (await described("s1")).paused == (state == "paused" and change != "purge")  # a purge resumes it
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("size", ["1", "3"])
 @pytest.mark.parametrize("downtime", ["0", "15"])
 @scenario

@@ -15,6 +15,7 @@ def founders():
     return [line.split()[1] for line in world.lines if "creating cluster" in line]
 
 
+@pytest.mark.sample("0", "3", "6")
 @pytest.mark.parametrize("order", [str(number) for number in range(8)])
 @scenario
 async def test_seeds_form_one_cluster_although_one_is_restarted(cluster, order):

@@ -363,6 +363,7 @@ async def test_acks_keep_up_with_a_distant_nats_server(cluster):
     assert offsets == list(range(bursts * burst))
 
 
+@pytest.mark.sample("lost-connection", "stop")
 @pytest.mark.parametrize("event", ["lost-connection", "no-copies", "stop", "pause"])
 @scenario
 async def test_backlog_of_copies_survives(cluster, event):

@@ -45,6 +45,9 @@ async def fail_over(cluster, plain):
     return await plain.stored()
 
 
+@pytest.mark.sample(
+    "kill-14", "pause-14", "syncs-hang-14", "full-disk-14", "nats-forgotten-14", "nats-refused-0.7"
+)
 @pytest.mark.parametrize(
     ("fault", "seconds"),
     [
@@ -91,6 +94,7 @@ async def test_any_follower_may_be_elected_if_one_has_listened(cluster, deaf):
     assert await plain.finish() == []
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("fault", ["pause", "cut-from-servers"])
 @pytest.mark.parametrize("listener", ["s1", "s3"])
 @scenario
@@ -176,6 +180,7 @@ async def test_skipped_message_does_not_follow_a_later_acked_one(cluster, listen
     assert await plain.stored() == [b"first", b"second", b"acked"]
 
 
+@pytest.mark.sample("0.3")
 @pytest.mark.parametrize("delay", ["0.1", "0.3", "0.5"])
 @scenario
 async def test_acked_message_does_not_pass_those_held_while_all_disks_were_full(cluster, delay):
@@ -195,6 +200,7 @@ async def test_acked_message_does_not_pass_those_held_while_all_disks_were_full(
     assert not plain.gaps
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("values", ["distinct", "repeated"])
 @pytest.mark.parametrize("fault", ["full-disk", "nats-refused", "kill"])
 @scenario
@@ -442,6 +448,7 @@ async def test_remaining_gaps_are_reported(cluster, cause):
     assert ("raise nats.standby.max.bytes" in "".join(world.lines)) == (cause == "overflow")
 
 
+@pytest.mark.sample("kill-", "nats-and-followers-", "move-", "stop-acks")
 @pytest.mark.parametrize(
     ("event", "acks"),
     [
@@ -507,6 +514,7 @@ async def set_rule(client, rule, is_on):
         await client.delete_stream("second")
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("change", ["off", "on"])
 @pytest.mark.parametrize("rule", ["second-stream", "nats-acks"])
 @scenario

@@ -87,6 +87,7 @@ async def test_stalled_messages_survive_a_transfer(cluster):
     assert sorted(await read_all(cluster)) == numbers(1, 100)
 
 
+@pytest.mark.sample("transfer", "reconnect", "disk")
 @pytest.mark.parametrize("event", ["transfer", "failover", "reconnect", "pause", "disk"])
 @scenario
 async def test_old_subscription_neither_takes_nor_repeats_messages(cluster, event):

@@ -190,6 +190,7 @@ async def is_paused(client, stream):
     return (await client.stream(stream)).partitions[0].paused
 
 
+@pytest.mark.sample("open-1", "paused-3")
 @pytest.mark.parametrize(("partition", "size"), [("open", "1"), ("paused", "1"), ("paused", "3")])
 @scenario
 async def test_work_is_named_after_an_idle_time_and_a_restart(cluster, partition, size):

@@ -88,6 +88,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.sample("killed", "hung-logs", "no-leader", "refusing")
 @pytest.mark.parametrize("fault", FAULTS)
 @scenario
 async def test_member_turns_to_the_leader_and_returns(cluster, fault):
@@ -127,6 +128,7 @@ REMOVALS = {
 }
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("follower", ["current", "late"])
 @pytest.mark.parametrize("removal", REMOVALS)
 @scenario
@@ -162,6 +164,7 @@ async def test_message_that_is_removed_on_its_way_from_the_follower_is_not_deliv
     await member.expect([*delivered, 7])
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("controller", ["reachable", "unreachable"])
 @pytest.mark.parametrize("removal", ["erasure", "purge"])
 @scenario

@@ -20,6 +20,7 @@ from liftbridge.proto import api_pb2
 pytestmark = pytest.mark.timeout(900)  # the released version may have to be built first
 
 
+@pytest.mark.sample("0.1.0", "0.9.0")
 @pytest.mark.parametrize("version", frozen.versions())
 def test_released_cluster_is_recovered_from_one_server(tmp_path, version):
     with FrozenCluster(tmp_path, version, "crashed-cluster") as servers:

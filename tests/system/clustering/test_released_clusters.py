@@ -33,6 +33,7 @@ def assert_each_replica_is_whole(servers):
                 assert frozen.records(found) == expected, (stream, number)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("archive", ["cluster", "crashed-cluster"])
 @pytest.mark.parametrize("version", frozen.versions())
 def test_cluster_of_a_release_comes_back_whole(tmp_path, version, archive):
@@ -48,6 +49,7 @@ def test_cluster_of_a_release_comes_back_whole(tmp_path, version, archive):
         assert [line for server in servers.all for line in server.lines if "damage" in line] == []
 
 
+@pytest.mark.sample("0.3.0", "0.9.0")
 @pytest.mark.parametrize("version", frozen.versions("0.3.0"))
 def test_mirror_keeps_its_settings_and_follows_its_source(tmp_path, version):
     with FrozenServer(tmp_path / "source", version) as source, sync.connect(source.address) as there:
