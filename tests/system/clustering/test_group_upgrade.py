@@ -22,6 +22,7 @@ from operating import Operator
 from rounds import soak
 from servers import Servers, described, until
 
+from liftbridge.client import NotFoundError, RpcError, sync
 from liftbridge.proto import api_pb2
 
 GROUP, STREAM, PARTITIONS = "workers", "orders", soak(3, 6)
@@ -172,3 +173,40 @@ def test_groups_continue_through_a_rolling_upgrade(tmp_path):
         work.check()
         again.leave()
         old.leave()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)  # the released version may have to be built first
+def test_patterns_wait_for_the_end_of_the_upgrade_and_leave_a_rollback_possible(tmp_path):
+    before = released.environment()
+
+    def read(entry):
+        with (
+            sync.connect(server.address) as client,
+            client.consumer(GROUP, streams=[entry], start="earliest") as consumer,
+        ):
+            values = [message.value for message in consumer.batch()]
+            consumer.checkpoint()
+            return values
+
+    def restart(environment):
+        assert server.stop() == 0
+        server.environment = environment
+        server.start()
+
+    servers = Servers(tmp_path, 1, {"cursors.stream.partitions": 1})
+    server = servers[0]
+    server.environment = before
+    with servers:
+        publish_many(server.api(), create(server.api(), "orders.eu"), [b"first"])
+        with pytest.raises(NotFoundError):
+            read("orders.*")
+        restart({})
+        with pytest.raises(RpcError, match=r"cannot read the pattern .* yet"):
+            read("orders.*")
+        restart(before)
+        assert read("orders.eu") == [b"first"]
+        restart({})
+        Operator(server).FinishUpgrade()
+        publish_many(server.api(), "orders.eu", [b"second"])
+        assert read("orders.*") == [b"second"]
