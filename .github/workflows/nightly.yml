@@ -1,4 +1,5 @@
-# The fault searches in virtual time, and fuzzing (docs/internals/testing.md). Each night has another seed.
+# The fault searches in virtual time, the exhaustive suite, and fuzzing (docs/internals/testing.md).
+# Each night has another seed.
 name: nightly
 
 on:
@@ -26,12 +27,14 @@ jobs:
           - search KIND=nats
           - search KIND=interest
           - search KIND=acked
+          - test-long
           - planted-bugs
           - fuzz
     steps:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
+          fetch-depth: 0 # the tests build the previous release from the history
       - uses: actions/setup-python@v7
         with:
           python-version: "3.12"

@@ -1,6 +1,6 @@
 """Three servers are upgraded under load and go back to the previous release, at each stage.
 
-`make test-all` runs one combination, and `make test-long` all of them.
+`make test-all` runs a few combinations, and `make test-long` all of them.
 """
 
 from __future__ import annotations
