@@ -62,6 +62,7 @@ def test_workload_that_looks_worse_gets_more_rounds_until_it_is_cleared(check):
     assert [check.judge(turns).failures for turns in results.values()] == [(), (), ("lower rate",)]
 
 
+@pytest.mark.exhaustive
 @linux_only
 @pytest.mark.long
 @pytest.mark.timeout(BUILD_SECONDS)

@@ -156,6 +156,7 @@ def test_impossible_benchmark_is_explained(tmp_path, arguments, text):
     assert "Traceback" not in err
 
 
+@pytest.mark.sample("ingest", "e2e", "recover")
 @pytest.mark.parametrize("workload", ["ingest", "publish", "e2e", "mixed", "recover"])
 def test_dead_server_is_reported_and_files_are_removed(tmp_path, workload):
     status, err = interrupted(lambda _, pid: os.kill(pid, signal.SIGKILL), workload, directory=tmp_path)

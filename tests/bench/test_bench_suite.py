@@ -105,6 +105,7 @@ def test_python_client_runs_with_and_without_security(run_benchmark, monkeypatch
     assert [bool(cell) for cell in row[1:]] == [True, False, True, False]
 
 
+@pytest.mark.exhaustive
 @linux_only
 @pytest.mark.long
 @pytest.mark.timeout(900)

@@ -39,6 +39,7 @@ def test_ratio_is_to_the_better_kafka(part):
     ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_library_stubs_and_jetstream_publish_and_replay(run_benchmark, capsys):
@@ -53,6 +54,7 @@ def test_library_stubs_and_jetstream_publish_and_replay(run_benchmark, capsys):
     ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.timeout(900)
 def test_scaling_reports_the_cost_of_a_message(run_benchmark, capsys):

@@ -97,13 +97,13 @@ async def check_quota(readers):
     assert world.now() - began >= 0.9
 
 
-@pytest.mark.sample("syncs-0.4-controller")
+@pytest.mark.sample("syncs-2-other")
 @pytest.mark.parametrize(
     ("fault", "role"),
     [
         ("syncs-2", "other"),
-        pytest.param("syncs-0.4", "controller", marks=pytest.mark.long),
-        pytest.param("full-disk", "other", marks=pytest.mark.long),
+        ("syncs-0.4", "controller"),
+        ("full-disk", "other"),
     ],
 )
 @scenario
@@ -136,7 +136,7 @@ async def test_features_do_not_wait_for_an_impaired_server(cluster, fault, role)
         tasks.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("fault", ["syncs-2", pytest.param("full-disk", marks=pytest.mark.long)])
+@pytest.mark.parametrize("fault", ["syncs-2", pytest.param("full-disk", marks=pytest.mark.exhaustive)])
 @scenario
 async def test_erasure_waits_for_an_impaired_replica(cluster, fault):
     await cluster.form()

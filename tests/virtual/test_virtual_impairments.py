@@ -168,7 +168,7 @@ async def test_controller_with_slow_links_steps_aside(cluster, delay):
             await publish(client, [11])
 
 
-@pytest.mark.parametrize("role", [pytest.param("controller", marks=pytest.mark.long), "other"])
+@pytest.mark.parametrize("role", [pytest.param("controller", marks=pytest.mark.exhaustive), "other"])
 @scenario
 async def test_one_slow_disk_during_snapshots_and_new_segments(cluster, role):
     """These steps need several syncs in a row."""

@@ -53,9 +53,9 @@ def draw_case(choices):
     [
         ("full-disk", "other"),
         ("syncs-2", "controller"),
-        pytest.param("syncs-0.4", "other", marks=pytest.mark.long),
-        pytest.param("links-0.4", "controller", marks=pytest.mark.long),
-        pytest.param("kill", "other", marks=pytest.mark.long),
+        ("syncs-0.4", "other"),
+        ("links-0.4", "controller"),
+        ("kill", "other"),
     ],
 )
 @scenario

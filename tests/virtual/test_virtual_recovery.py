@@ -237,7 +237,7 @@ async def test_revived_old_cluster_gives_way(cluster, revival):
 
 
 @pytest.mark.parametrize(
-    "secret", [pytest.param("", marks=pytest.mark.long), "a secret of this cluster, long enough"]
+    "secret", [pytest.param("", marks=pytest.mark.exhaustive), "a secret of this cluster, long enough"]
 )
 @scenario
 async def test_running_former_members_yield_to_new_servers_with_their_ids(cluster, secret):

@@ -55,7 +55,7 @@ async def replace(client, old, new):
     await client.cluster.edit_stream(STREAM, add_subjects=new, remove_subjects=old)
 
 
-@pytest.mark.parametrize("seconds", ["1", pytest.param("20", marks=pytest.mark.long)])
+@pytest.mark.parametrize("seconds", ["1", pytest.param("20", marks=pytest.mark.exhaustive)])
 @scenario
 async def test_stalled_message_survives_the_replacement_of_its_subject(cluster, seconds):
     await cluster.form()

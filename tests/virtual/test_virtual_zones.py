@@ -100,7 +100,7 @@ async def change_at_random(site, dice, streams):
     await site.settle()
 
 
-@pytest.mark.parametrize("max_voters", ["0", pytest.param("3", marks=pytest.mark.long)])
+@pytest.mark.parametrize("max_voters", ["0", pytest.param("3", marks=pytest.mark.exhaustive)])
 @scenario
 async def test_each_zone_is_lost_after_random_changes(cluster, max_voters):
     """No acked message is lost, every partition takes writes, and the metadata can be changed."""

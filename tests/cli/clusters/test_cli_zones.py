@@ -38,6 +38,7 @@ def wait_safe(servers):
     until(is_safe, alive=servers.alive)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_six_servers_lose_each_zone_in_turn(tmp_path):

@@ -187,6 +187,7 @@ def test_reader_sees_all_beside_a_server_and_after_its_crash(original, tmp_path,
     assert_sees_all(reader, original, prepared(original, tmp_path, crash))
 
 
+@pytest.mark.sample
 @each_reader
 @pytest.mark.parametrize("event", [take_snapshot, lose_file])
 def test_reader_refuses_with_a_step_that_works(original, tmp_path, reader, event):

@@ -45,6 +45,7 @@ def full_pipe():
     os.close(write)
 
 
+@pytest.mark.sample
 @SIGNALS
 @pytest.mark.parametrize(
     ("command", "full", "endless"),
@@ -81,6 +82,7 @@ def test_signal_ends_a_command_whose_pipe_is_full(
     )
 
 
+@pytest.mark.sample
 @SIGNALS
 @pytest.mark.parametrize("writer", ["absent", "silent"])
 def test_signal_ends_publish_from_a_named_pipe(shared, stubs, tmp_path, number, writer):

@@ -52,6 +52,7 @@ def restored(server, address):
     return [each.value for each in read_all(server.api(), copy)]
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("purged", [False, True])
 @pytest.mark.parametrize("erased", ["key", "offsets"])
 def test_bytes_are_gone_and_earlier_backups_have_everything_else(shared, client, url, erased, purged):

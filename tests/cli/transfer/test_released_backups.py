@@ -29,6 +29,7 @@ def values(name, url):
     return read(table(name, source=url))["value"].to_pylist()
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize(("version", "kind"), SOURCES)
 def test_backup_of_a_release_is_restored_whole(tmp_path, s3, url, version, kind):
     expected = frozen.unpack(version, "backups", tmp_path)
@@ -44,6 +45,7 @@ def test_backup_of_a_release_is_restored_whole(tmp_path, s3, url, version, kind)
             assert "lacks the state of work queues" in said
 
 
+@pytest.mark.sample("0.3.0", "0.8.0", "0.9.0")
 @pytest.mark.parametrize("version", frozen.versions("0.3.0"))
 def test_bucket_of_a_release_takes_the_next_backup(tmp_path, s3, url, version):
     frozen.unpack(version, "backups", tmp_path / "backups")

@@ -82,6 +82,7 @@ def working(server, name, style, **settings):
     return program("-c", WORKER, server.address, name, style, json.dumps(settings), forked=style != "gevent")
 
 
+@pytest.mark.sample
 @styles
 @pytest.mark.parametrize("finishes", [True, False])
 def test_sigterm_gives_the_running_job_its_grace(server, plain, style, finishes):

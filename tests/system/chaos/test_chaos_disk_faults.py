@@ -15,6 +15,7 @@ FAULTS = soak(12, 24)
 MESSAGES = soak(200, 500)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.soak
 @pytest.mark.timeout(300)
 @pytest.mark.long

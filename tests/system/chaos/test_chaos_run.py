@@ -50,6 +50,7 @@ def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
         assert summary["counts"][what], what
 
 
+@pytest.mark.exhaustive
 def test_clients_recover_while_the_leader_is_cut_off(tmp_path):
     fault = "only_clients:leader"
     with Network(tmp_path, 3, CONFIG | SLOW_FAILOVER) as network:

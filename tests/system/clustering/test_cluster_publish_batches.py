@@ -89,6 +89,7 @@ def test_publisher_works_with_every_server(servers, name, caplog):
     assert not caplog.messages
 
 
+@pytest.mark.sample
 @each_proxy
 @each_server
 def test_publisher_works_with_every_server_behind_a_proxy(servers, port, tmp_path, heading, name, caplog):

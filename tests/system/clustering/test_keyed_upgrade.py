@@ -33,6 +33,7 @@ def elect(client, stream, leader, partition=0):
     until(lambda: client.stream(stream).partitions[partition].leader == leader)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("keyed_first", [True, False])
 @pytest.mark.parametrize(("eraser", "successor"), [(OLD, NEW), (NEW, OLD)])
 def test_erased_message_is_not_stored_again(client, eraser, successor, keyed_first):

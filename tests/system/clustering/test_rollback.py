@@ -29,8 +29,8 @@ SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL}
 COMBINATIONS = list(itertools.product(STAGES, SIGNALS))
 REPRESENTATIVE = [
     ("upgraded", "kill"),
-    pytest.param("midway", "stop", marks=pytest.mark.long),
-    pytest.param("finished", "kill", marks=pytest.mark.long),
+    pytest.param("midway", "stop", marks=pytest.mark.exhaustive),
+    pytest.param("finished", "kill", marks=pytest.mark.exhaustive),
 ]
 MORE = soak(3, 30)  # messages that have to be acked in each stream before the next step
 PARTITIONS = 3

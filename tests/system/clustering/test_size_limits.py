@@ -75,6 +75,7 @@ REMEDIES = {
 }
 
 
+@pytest.mark.sample
 @pytest.mark.skipif(os.uname().sysname != "Linux", reason="mount namespaces are Linux's")
 @pytest.mark.parametrize("remedy", REMEDIES)
 @pytest.mark.parametrize(("count", "free"), [(1, 2 * MIB), (3, 0)])

@@ -111,7 +111,7 @@ def run_session(script, folder, variables, directory):
 @pytest.mark.soak
 @pytest.mark.timeout(600)  # several programs and 300 orders, also on a busy machine
 @pytest.mark.parametrize(
-    "way", [pytest.param(way, marks=() if way == "From S3" else pytest.mark.long) for way in WAYS]
+    "way", [pytest.param(way, marks=() if way == "From S3" else pytest.mark.exhaustive) for way in WAYS]
 )
 def test_application_continues_after_the_loss_of_its_cluster(tmp_path, monkeypatch, way):
     monkeypatch.chdir(tmp_path)

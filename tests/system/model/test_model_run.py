@@ -164,6 +164,7 @@ def test_keyed_streams_agree_with_the_model(sites, story):
     scenario.finish()
 
 
+@pytest.mark.sample("0")
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.long
 def test_random_steps_agree_with_the_model(sites, seed):

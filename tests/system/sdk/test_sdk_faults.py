@@ -124,6 +124,7 @@ def _after_kill_behind_nginx(languages, servers, tmp_path_factory):
     return behind_a_proxy(NGINX, killed, languages, servers, tmp_path_factory.mktemp("nginx"))
 
 
+@pytest.mark.exhaustive
 def test_library_continues_when_its_server_is_killed_behind_a_proxy(language, after_kill_behind_nginx):
     after_kill_behind_nginx.report(language)
 

@@ -62,6 +62,7 @@ def test_directory_of_a_release_is_complete_before_and_after_the_upgrade_is_fini
     assert offsets(table("searched", source=server.data_dir, keys=[b"rare"])) == RARE
 
 
+@pytest.mark.sample("0.1.0", "0.9.0")
 @pytest.mark.timeout(900)  # the released version may have to be built first
 @pytest.mark.parametrize("version", ["0.1.0", "0.3.0", "0.8.0", released.VERSION])
 def test_previous_release_reads_a_directory_that_this_version_has_migrated(tmp_path, version):
@@ -75,6 +76,7 @@ def test_previous_release_reads_a_directory_that_this_version_has_migrated(tmp_p
         assert_features_continue(server, version)
 
 
+@pytest.mark.sample("0.4.0", "0.9.0")
 @pytest.mark.parametrize("version", frozen.versions("0.4.0"))
 def test_hold_of_an_earlier_upgrade_also_holds_the_next(tmp_path, version):
     """Each release keeps the hold in its own file."""

@@ -62,6 +62,7 @@ def dropping(server, count):
     until(lambda: server.metric("grpc_responses_dropped_total") >= before + count)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("forwarded", [False, True])
 @pytest.mark.parametrize(
     ("start", "fields", "count"),
