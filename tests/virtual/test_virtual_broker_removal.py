@@ -47,6 +47,7 @@ async def refusal_of_start(cluster, name):
     return str(error)
 
 
+@pytest.mark.sample("controller")
 @pytest.mark.parametrize("gone", ["s1", "s2"], ids=["controller", "other"])
 @scenario
 async def test_server_is_removed_without_client_errors(cluster, gone):
@@ -228,6 +229,7 @@ async def test_internal_streams_get_replicas_as_the_cluster_grows_and_shrinks(cl
     assert await cursor(cursors[0]) == 100
 
 
+@pytest.mark.sample("lost-disk")
 @pytest.mark.parametrize("fault", ["kill", "lost-disk"])
 @scenario
 async def test_drained_server_keeps_the_majority_while_the_others_fail_in_turn(cluster, fault):

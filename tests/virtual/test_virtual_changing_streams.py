@@ -45,6 +45,7 @@ async def test_keys_follow_added_partitions(cluster, way, size, pause):
         assert chosen == lc.partition_of_key(KEY, 5)
 
 
+@pytest.mark.sample("publisher")
 @both_ways
 @scenario
 async def test_refusal_corrects_the_count_of_a_stream_that_was_recreated_smaller(cluster, way):
@@ -76,6 +77,7 @@ async def test_added_partition_can_be_named_at_once_and_gets_its_turn_soon(clust
             assert {(await each).partition for each in futures} == {0, 1, 2}
 
 
+@pytest.mark.sample("publish")
 @both_ways
 @scenario
 async def test_expired_count_outlasts_an_outage(cluster, way):

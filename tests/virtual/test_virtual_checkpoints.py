@@ -78,6 +78,7 @@ async def positions():
     return {(await rpc("s1", "FetchCursor", partition=each, **cursor)).offset for each in range(PARTITIONS)}
 
 
+@pytest.mark.sample("4")
 @pytest.mark.parametrize("cursor_partitions", ["1", "4"])
 @scenario
 async def test_member_needs_one_request_per_leader_and_one_append_per_partition(cluster, cursor_partitions):

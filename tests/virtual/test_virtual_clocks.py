@@ -15,6 +15,7 @@ REMOVING = {
 }
 
 
+@pytest.mark.sample("compaction-s1--4", "retention-s2-1800")
 @pytest.mark.parametrize(
     ("setting", "server", "seconds"),
     [("compaction", "s1", -4), ("retention", "s1", -4), ("retention", "s2", 1800)],
@@ -54,6 +55,7 @@ async def test_young_messages_in_an_old_segment_stay_although_a_clock_is_wrong(c
     assert await read_replica("s2") == []
 
 
+@pytest.mark.sample("compaction")
 @pytest.mark.parametrize("setting", REMOVING)
 @scenario
 async def test_messages_stay_although_clocks_are_set_back_for_a_moment(cluster, setting):

@@ -46,6 +46,7 @@ async def publish_through(server):
         assert not (await call.receive()).refusals
 
 
+@pytest.mark.sample("zstd-True", "none-False")
 @pytest.mark.parametrize(("compression", "is_compressed"), [("zstd", True), ("lz4", True), ("none", False)])
 @scenario
 async def test_forwarded_batches_of_compressed_streams_are_compressed(cluster, compression, is_compressed):
@@ -75,6 +76,7 @@ async def test_python_client_compresses_both_directions(cluster, compression, se
     assert await all_values("s2") == [*VALUES, VALUES[0] * 100]
 
 
+@pytest.mark.sample("zstd")
 @pytest.mark.parametrize("encoding", ["gzip", "zstd"])
 @scenario
 async def test_relayed_subscription_is_compressed(cluster, encoding):

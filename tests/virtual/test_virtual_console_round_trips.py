@@ -53,6 +53,7 @@ async def get(app, page):
     assert sent[0]["status"] == 200, (page, sent)
 
 
+@pytest.mark.sample("far-servers")
 @pytest.mark.parametrize("layout", ["far-client", "far-servers"])
 @scenario
 async def test_a_hundred_partitions_take_few_more_round_trips_than_one(cluster, layout):

@@ -310,6 +310,7 @@ async def test_bug_in_applying_metadata_ends_the_server(cluster, size, asked, vi
     await send_until_acked(victim, b"the stream was committed", BROKEN)
 
 
+@pytest.mark.sample("s1", "s2")
 @pytest.mark.parametrize("victim", ["s1", "s2", "s3"])
 @scenario
 async def test_bug_in_handling_a_raft_message_ends_the_server(cluster, victim):

@@ -173,6 +173,7 @@ async def test_backlog_comes_back_from_nats_only_if_another_stream_needs_it(clus
         assert metric(cluster, "copies_returned_total") < len(values) / 2
 
 
+@pytest.mark.sample("none", "kill", "pause")
 @pytest.mark.parametrize("event", ["none", "stop", "kill", "pause"])
 @scenario
 async def test_single_server_sends_what_it_owes_when_nats_is_back(cluster, event):
@@ -219,6 +220,7 @@ async def test_status_during_an_outage_names_only_partitions_that_owe_copies(clu
     assert "when NATS is back" in behind.advice and "gRPC publishes go on" in problems["nats_down"].advice
 
 
+@pytest.mark.sample("kill", "move")
 @pytest.mark.parametrize("event", ["kill", "transfer", "move"])
 @scenario
 async def test_next_leader_sends_what_is_owed_and_nothing_else(cluster, event):
@@ -241,6 +243,7 @@ async def test_next_leader_sends_what_is_owed_and_nothing_else(cluster, event):
         await expect(received, numbered(0, 200))
 
 
+@pytest.mark.sample("transfer", "kill")
 @pytest.mark.parametrize("event", ["stop", "transfer", "kill"])
 @scenario
 async def test_successor_that_drops_copies_is_waited_for_or_reported(cluster, event):
@@ -302,6 +305,7 @@ async def test_copies_continue_behind_damage_that_cannot_be_repaired(cluster):
     assert "from offset 1 to 1: they are damaged" in reason
 
 
+@pytest.mark.sample("3")
 @pytest.mark.parametrize("size", ["1", "3"])
 @scenario
 async def test_restarts_and_transfers_under_load_repeat_nothing(cluster, size):
@@ -386,6 +390,7 @@ async def test_messages_from_while_the_copies_were_off_are_never_sent(cluster):
         await expect(received, [b"0", b"2"])
 
 
+@pytest.mark.sample("freeze-25")
 @pytest.mark.parametrize(("fault", "seconds"), [("kill", "60"), ("freeze", "25")])
 @scenario
 async def test_outage_of_nats_delays_only_the_copies(cluster, fault, seconds):

@@ -126,6 +126,11 @@ async def take_down(cluster, names, how):
         await wait_exit(cluster, name)
 
 
+@pytest.mark.sample(
+    "middle-segment,flip-middle,leader,running,on-time,active,compaction",
+    "indexes,deleted,last-in-sync,stopped,late,paused,retention",
+    "directory,older,follower,stopped,late,active,purge",
+)
 @pytest.mark.parametrize(
     "case",
     [

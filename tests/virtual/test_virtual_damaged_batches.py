@@ -71,6 +71,7 @@ async def test_damaged_batch_length_after_a_kill_loses_nothing(cluster, role, da
         assert await read_replica(name) == numbers(1, 10)
 
 
+@pytest.mark.sample("s2")
 @scenario
 @pytest.mark.parametrize("victim", ["s2", "s3"])
 async def test_replica_whose_end_a_repair_has_truncated_waits_for_the_others(cluster, victim):
@@ -93,6 +94,7 @@ async def test_replica_whose_end_a_repair_has_truncated_waits_for_the_others(clu
     assert await read_all(cluster) == numbers(1, 11)
 
 
+@pytest.mark.sample("s3")
 @scenario
 @pytest.mark.parametrize("victim", ["s2", "s3"])
 async def test_replica_with_a_truncated_end_still_waits_after_a_second_restart(cluster, victim):

@@ -110,6 +110,7 @@ async def test_expired_tombstone_still_hides_the_value_after_a_kill(cluster):
         assert await current_values(client, STREAM) == {}
 
 
+@pytest.mark.sample("stopped")
 @pytest.mark.parametrize("others", ["running", "stopped"])
 @scenario
 async def test_old_files_beside_a_current_manifest_bring_no_deleted_value_back(cluster, others):

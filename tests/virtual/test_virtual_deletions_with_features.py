@@ -122,6 +122,7 @@ async def test_key_expires_on_time_after_the_clock_has_jumped_ahead(cluster):
         assert len(await expiry_tombstones("s1")) == 1
 
 
+@pytest.mark.sample("3")
 @pytest.mark.parametrize("size", [1, 3])
 @scenario
 async def test_key_that_expires_during_a_pause_gets_its_tombstone_afterwards(cluster, size):

@@ -87,6 +87,7 @@ async def test_stuck_server_that_misses_its_own_transfer_does_not_block_publishe
             await trio.sleep(0.5)
 
 
+@pytest.mark.sample("controller")
 @pytest.mark.parametrize("leader", ["controller", "other"])
 @scenario
 async def test_refused_message_is_not_stored_when_syncs_fail(cluster, leader):
@@ -181,6 +182,7 @@ async def test_disk_is_not_stuck_while_each_sync_of_a_long_flush_ends(cluster):
     cluster.disks["s1"].repair()
 
 
+@pytest.mark.sample("hang")
 @pytest.mark.parametrize("fault", ["hang", "pause"])
 @scenario
 async def test_nothing_moves_if_all_servers_stall(cluster, fault):

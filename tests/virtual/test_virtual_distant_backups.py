@@ -108,6 +108,7 @@ async def add_state(script, client):
     await client.cluster.erase_key(STREAM, b"forgotten")
 
 
+@pytest.mark.sample("far-servers")
 @pytest.mark.parametrize("layout", ["far-client", "far-servers"])
 @scenario
 async def test_a_hundred_partitions_with_state_take_few_more_round_trips_than_one(cluster, layout):
@@ -169,6 +170,7 @@ async def test_one_large_partition_fills_the_link(cluster):
             await copy_stream(near, STREAM, far, RestoreOptions(name="copy", what="copy"), REPORTER, None)
 
 
+@pytest.mark.sample("20")
 @pytest.mark.parametrize("megabits", ["1", "20"])
 @scenario
 async def test_a_restore_yields_to_live_messages_on_a_narrow_link(cluster, megabits):

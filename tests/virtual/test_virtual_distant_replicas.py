@@ -215,6 +215,7 @@ async def test_batch_that_is_given_up_between_its_pieces_blocks_no_other(cluster
         assert [each.value for each in await replica_messages(FAR, "second", last=1)] == [value, b"last"]
 
 
+@pytest.mark.sample("500000")
 @pytest.mark.parametrize("message_bytes", ["20000", "500000"])
 @scenario
 async def test_refill_finishes_beside_a_publisher_that_fills_the_link(cluster, message_bytes):

@@ -40,6 +40,7 @@ async def lose_newest_messages(cluster, names, **settings):
     await trio.sleep(15)
 
 
+@pytest.mark.sample("3-s3-2", "3-s1-1")
 @pytest.mark.parametrize(
     ("size", "intact", "min_isr"), [("3", "s3", "2"), ("3", "s1", "1"), ("5", "s5", "3")]
 )

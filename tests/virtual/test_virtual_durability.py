@@ -85,6 +85,7 @@ async def test_configured_durability_applies_to_new_streams(cluster):
     assert (await copies("s1"), await copies("s1", "scratch")) == (REPLICATED, STANDARD)
 
 
+@pytest.mark.sample("publish", "forwarded", "append", "envelope")
 @pytest.mark.parametrize("how", ["publish", "forwarded", "batch", "append", "subject", "envelope"])
 @scenario
 async def test_leader_ack_waits_for_the_commit(cluster, how):

@@ -89,6 +89,7 @@ async def test_letter_that_is_on_its_way_during_the_erasure_is_not_kept(cluster,
     assert (holders(cluster), await all_values("s3", DEAD)) == ([], [b"other"])
 
 
+@pytest.mark.sample("key")
 @EITHER
 @scenario
 async def test_erasure_is_pending_until_a_repeated_call_has_reached_the_letters(cluster, erased):
@@ -107,6 +108,7 @@ async def test_erasure_is_pending_until_a_repeated_call_has_reached_the_letters(
     assert holders(cluster) == []
 
 
+@pytest.mark.sample("offset")
 @EITHER
 @scenario
 async def test_replica_that_has_only_the_letter_keeps_every_call_pending(cluster, erased):

@@ -82,6 +82,7 @@ async def publishing(cluster, **first_servers):
         assert [value for value in stored if value.startswith(each.name)] == each.sent
 
 
+@pytest.mark.sample("paused", "stopped")
 @pytest.mark.parametrize("fault", ["paused", "killed", "stopped"])
 @scenario
 async def test_messages_are_stored_once_and_in_order_while_the_leader_is(cluster, fault):

@@ -109,6 +109,7 @@ async def test_append_that_spans_several_batches_is_stored_whole(cluster):
         assert [each.value for each in await here.history(STREAM, b"key")] == values
 
 
+@pytest.mark.sample("3")
 @pytest.mark.parametrize("replicas", ["1", "3"])
 @scenario
 async def test_one_partition_fills_a_distant_link_although_syncs_take_time(cluster, replicas):
@@ -195,6 +196,7 @@ async def test_status_names_a_mirror_that_stays_behind_but_not_one_that_catches_
         await poll_for([], problems)
 
 
+@pytest.mark.sample("one")
 @pytest.mark.parametrize("reachable", ["all", "one"])
 @scenario
 async def test_hundred_partitions_take_few_more_round_trips_than_one(cluster, reachable):

@@ -61,6 +61,7 @@ async def read(messages, size):
     return size / (trio.current_time() - began)
 
 
+@pytest.mark.sample("group")
 @pytest.mark.parametrize("kind", ["subscription", "group"])
 @scenario
 async def test_reader_fills_a_long_link(cluster, kind):
@@ -151,6 +152,7 @@ async def test_live_messages_overtake_backlogs_on_their_connection(cluster, wind
         assert replay[0] > 0.85 * rate
 
 
+@pytest.mark.sample("adaptive")
 @pytest.mark.parametrize("window", ["adaptive", "unlimited"])
 @scenario
 @holds_for_seed(3, window="adaptive")
@@ -176,6 +178,7 @@ async def test_live_messages_overtake_a_backlog_again_after_the_link_has_become_
                 await anext(live)
 
 
+@pytest.mark.sample("0.1-4")
 @pytest.mark.parametrize(("round_trip", "mebibytes"), [("0.03", "2"), ("0.1", "4")])
 @scenario
 async def test_reader_and_publisher_of_one_client_get_most_of_the_link(cluster, round_trip, mebibytes):

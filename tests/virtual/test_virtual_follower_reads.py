@@ -410,6 +410,7 @@ async def test_member_reads_again_what_an_unclean_election_has_replaced(cluster)
 # Messages that a member must not get.
 
 
+@pytest.mark.sample("retention")
 @pytest.mark.parametrize("cause", ["purge", "retention"])
 @scenario
 async def test_gap_is_reported_and_counted(cluster, cause):
@@ -610,6 +611,7 @@ async def test_subscriber_of_a_follower_without_controller_gets_no_purged_messag
             assert (await call.receive()).offset == 3
 
 
+@pytest.mark.sample("purge")
 @pytest.mark.parametrize("removal", ["purge", "skip"])
 @scenario
 async def test_removal_warns_of_a_leader_that_has_not_confirmed_it(cluster, removal):
@@ -626,6 +628,7 @@ async def test_removal_warns_of_a_leader_that_has_not_confirmed_it(cluster, remo
         assert f"the leader {LEADER} has not confirmed it" in warning
 
 
+@pytest.mark.sample("skip")
 @pytest.mark.parametrize("removal", ["purge", "skip"])
 @scenario
 async def test_removal_waits_only_briefly_for_a_server_that_is_down(cluster, removal):

@@ -138,6 +138,7 @@ def to_either_twin(chosen_values):
     return [{"stream": world.choices.choice((STREAM, "twin")), "value": each} for each in chosen_values]
 
 
+@pytest.mark.sample("three")
 @pytest.mark.parametrize("nats", ["one", "three"])
 @scenario
 async def test_twins_store_each_message_once_in_the_order_of_its_stream(cluster, nats):
@@ -326,6 +327,7 @@ async def test_messages_through_nats_and_through_the_lane_keep_their_order(clust
     assert await all_values("s2") == [*values(0, 1), b"last"]
 
 
+@pytest.mark.sample("7")
 @NUMBERS
 @scenario
 async def test_second_stream_gets_each_message_once_although_the_leader_dies(cluster, producer):

@@ -146,6 +146,7 @@ async def cause_faults(cluster):
     await wait_healthy(cluster)
 
 
+@pytest.mark.sample("all-1")
 @pytest.mark.parametrize(("members", "faults"), [("loop", "0"), ("all", "1")])
 @scenario
 async def test_lagging_group(cluster, members, faults):
@@ -205,6 +206,7 @@ def draw_case(choices):
     }
 
 
+@pytest.mark.sample("plain,batches-2-time-restart")
 @pytest.mark.parametrize(
     ("members", "pace", "start", "events"),
     [
@@ -298,6 +300,7 @@ def draw_log_case(choices):
     return {"size": choices.choice("35"), "episodes": ",".join(choices.choices(LogEpisodes.NAMES, k=4))}
 
 
+@pytest.mark.sample("3-damage,failover")
 @pytest.mark.parametrize(("size", "episodes"), [("3", "damage,failover"), ("5", "truncation")])
 @scenario
 async def test_committed_log(cluster, size, episodes):

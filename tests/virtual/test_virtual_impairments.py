@@ -148,6 +148,7 @@ async def test_network_that_becomes_even_slower_is_no_recovery(cluster):
     assert "takes its share of the work again" not in log_of("s3")
 
 
+@pytest.mark.sample("0.4")
 @pytest.mark.parametrize("delay", ["0.4", "0.55"])
 @scenario
 async def test_controller_with_slow_links_steps_aside(cluster, delay):

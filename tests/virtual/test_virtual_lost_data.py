@@ -548,6 +548,7 @@ async def form_with_epochs_on_the_last_in_sync_replica(cluster):
     await wait_isr(cluster, "s1")
 
 
+@pytest.mark.sample("middle", "all")
 @pytest.mark.parametrize("damage", ["end", "middle", "all"])
 @scenario
 async def test_epochs_that_damage_hides_are_repaired_from_an_outdated_follower(cluster, damage):
@@ -567,6 +568,7 @@ async def test_epochs_that_damage_hides_are_repaired_from_an_outdated_follower(c
     assert ("no replica has the offsets 100 to 100" in await status_text(cluster)) == (damage != "middle")
 
 
+@pytest.mark.sample("end")
 @pytest.mark.parametrize("damage", ["end", "all"])
 @scenario
 async def test_lost_end_is_repaired_from_a_follower_that_is_out_of_sync(cluster, damage):
@@ -591,6 +593,7 @@ async def test_epoch_of_a_lost_end_is_known_after_an_interrupted_start(cluster):
     await expect_repair(cluster, LARGE)
 
 
+@pytest.mark.sample("all")
 @pytest.mark.parametrize("damage", ["end", "all"])
 @scenario
 async def test_partition_waits_for_the_only_replica_that_is_neither_outdated_nor_damaged(cluster, damage):
@@ -611,6 +614,7 @@ async def test_partition_waits_for_the_only_replica_that_is_neither_outdated_nor
         assert await own_values(name, len(LARGE) + 1) == [*LARGE, b"missed"]
 
 
+@pytest.mark.sample("end")
 @pytest.mark.parametrize("damage", ["end", "all"])
 @scenario
 async def test_outdated_replica_is_not_elected_instead_of_the_last_in_sync_one(cluster, damage):
@@ -727,6 +731,7 @@ async def test_flipped_bit_in_the_format_version_of_metadata_is_damage_and_not_a
     await wait_isr(cluster)
 
 
+@pytest.mark.sample("killed")
 @pytest.mark.parametrize("end", ["stopped", "killed"])
 @scenario
 async def test_server_with_a_shortened_journal_does_not_outvote_the_only_complete_one(cluster, end):

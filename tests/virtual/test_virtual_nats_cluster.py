@@ -298,6 +298,7 @@ async def test_machine_of_the_leader_dies_with_its_nats_server(cluster):
     await expect_no_loss(cluster, plain)
 
 
+@pytest.mark.sample("s3")
 @pytest.mark.parametrize("paused", ["s1", FOLLOWER])
 @scenario
 async def test_leader_that_stops_without_nats_hands_over_nothing_out_of_order(cluster, paused):

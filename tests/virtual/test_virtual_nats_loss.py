@@ -106,6 +106,7 @@ async def test_transfer_from_a_leader_with_silent_nats_does_not_keep_publishers_
     assert await read_all(cluster) == numbers(1, 11)
 
 
+@pytest.mark.sample("silent")
 @pytest.mark.parametrize("how", ["refused", "silent"])
 @scenario
 async def test_nothing_moves_if_no_replica_has_nats(cluster, how):

@@ -201,6 +201,7 @@ async def test_leader_changes(cluster, how, change, delay, limit, plain):
     assert stream.gaps or set(stream.sent[:-1]) <= set(stored)
 
 
+@pytest.mark.sample("hang")
 @pytest.mark.parametrize("fault", ["fill", "hang"])
 @scenario
 async def test_leader_with_a_bad_disk_is_replaced(cluster, fault):

@@ -201,6 +201,7 @@ async def test_partition_is_handed_over_while_the_handler_of_another_is_blocked(
             assert offsets_of(await next_of(second, RECORDS))[0] == 9
 
 
+@pytest.mark.sample("1")
 @pytest.mark.parametrize("concurrency", ["1", "2"])
 @scenario
 async def test_random_pauses_and_partial_commits_handle_each_filtered_record_once(cluster, concurrency):

@@ -44,6 +44,7 @@ async def balancer(cluster, rate=1e9):
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.sample("3-200-1000-ALL", "1-1-300000-ALL", "1-400-1000-NONE")
 @pytest.mark.parametrize(
     ("servers", "count", "size", "policy"),
     [

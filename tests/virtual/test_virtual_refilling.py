@@ -112,6 +112,7 @@ async def test_drained_leader_stays_until_its_only_successor_is_complete(cluster
     await poll_for("s2", lambda: leader(cluster))
 
 
+@pytest.mark.sample("kill", "full-disk")
 @pytest.mark.parametrize("how", ["stop", "kill", "full-disk"])
 @scenario
 async def test_incomplete_replica_leads_if_no_other_can(cluster, how):

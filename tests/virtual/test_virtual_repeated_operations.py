@@ -37,6 +37,7 @@ async def set_up(client: Client, leader: str, down: str) -> None:
     await admin.finish_upgrade()
 
 
+@pytest.mark.sample("controller")
 @pytest.mark.parametrize("role", ["controller", "other"])
 @scenario
 async def test_setup_is_repeated_while_a_server_is_down(cluster, role):

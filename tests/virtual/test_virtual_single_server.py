@@ -89,6 +89,7 @@ async def test_events_that_cannot_be_stored_are_published_later(cluster, server)
     assert await events(len(expected)) == expected
 
 
+@pytest.mark.sample("51")
 @pytest.mark.parametrize("seen", [3, 51])
 @scenario
 async def test_each_join_of_a_batch_has_one_event_across_a_crash(cluster, seen):

@@ -177,6 +177,7 @@ async def running(*loads):
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.sample("3")
 @pytest.mark.parametrize("size", ["1", "3"])
 @scenario
 async def test_slow_subscriber_delays_only_the_copies_of_its_stream(cluster, size):

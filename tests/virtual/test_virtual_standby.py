@@ -82,6 +82,7 @@ async def test_successor_fails_before_it_has_replicated_what_it_held(cluster):
     assert await plain.finish() == []
 
 
+@pytest.mark.sample("s3")
 @pytest.mark.parametrize("deaf", ["s1", "s3"])
 @scenario
 async def test_any_follower_may_be_elected_if_one_has_listened(cluster, deaf):

@@ -10,6 +10,7 @@ from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import form_quiet, leader, segments, start, wait_log
 
 
+@pytest.mark.sample("3")
 @pytest.mark.parametrize("size", [1, 3])
 @scenario
 async def test_messages_survive_the_removal_of_every_copy_and_a_kill(cluster, size):

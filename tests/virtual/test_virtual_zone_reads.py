@@ -147,6 +147,7 @@ async def test_removed_message_is_not_delivered(cluster, removal, follower):
     await wait_source(cluster, NEAR)
 
 
+@pytest.mark.sample("erasure")
 @pytest.mark.parametrize("removal", ["erasure", "purge"])  # a skip returns before other servers know of it
 @scenario
 async def test_message_that_is_removed_on_its_way_from_the_follower_is_not_delivered(cluster, removal):

@@ -82,6 +82,7 @@ def newcomer(tmp_path, model):
     return Server(tmp_path / "new", config, embedded=False, environment=KEY)
 
 
+@pytest.mark.sample("0.8.0")
 @pytest.mark.parametrize("version", ["0.3.0", "0.8.0"])
 def test_previous_release_replays_how_the_level_was_raised(tmp_path, version):
     with FrozenCluster(tmp_path, version, "crashed-cluster") as servers:
@@ -125,6 +126,7 @@ def test_refusal_with_tls(tmp_path):
         assert_refused(servers[1])
 
 
+@pytest.mark.sample("0.3.0")
 @pytest.mark.parametrize("version", ["0.3.0", "0.8.0"])
 def test_member_that_is_gone_blocks_nothing_and_can_return(tmp_path, version):
     with FrozenCluster(tmp_path, version, "crashed-cluster") as servers:
@@ -199,6 +201,7 @@ def test_old_server_that_cannot_be_reached_is_recognized_by_its_own_link(tmp_pat
         assert "That release can still start on this data directory" in new.log
 
 
+@pytest.mark.sample("0.8.0")
 @pytest.mark.parametrize("version", ["0.3.0", "0.8.0"])
 def test_single_server_raises_the_level_before_it_serves(tmp_path, version):
     with FrozenServer(tmp_path, version) as server:

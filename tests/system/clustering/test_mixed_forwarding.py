@@ -63,6 +63,7 @@ def _create(servers, leader):
         yield create
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize("keyed", [False, True])
 def test_batches_by_key_are_stored_once(api, create, keyed):
     stream, keys = create(keyed=keyed), numbers(60)
