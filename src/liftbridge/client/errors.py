@@ -186,6 +186,8 @@ class NotFoundError(RpcError):
 class CursorsDisabledError(NotFoundError):
     """The cluster stores no cursors. Consumer groups need them for their positions."""
 
+    advice = ""  # the message names the setting
+
 
 class StreamExistsError(RpcError):
     """A stream of that name exists. Names are unique in a cluster, subjects are not."""
