@@ -6,6 +6,9 @@ host outside of this machine.
 
 from __future__ import annotations
 
+import os
+import socket
+import struct
 import threading
 from datetime import timedelta
 
@@ -24,6 +27,15 @@ class _Quiet(WSGIRequestHandler):
 def error(status, code, more=""):
     """An answer as S3 gives it."""
     return Response(f"<Error><Code>{code}</Code><Message>no</Message>{more}</Error>", status)
+
+
+def reset_connection(request):
+    """End the connection of a request with a TCP reset, so that its response is lost."""
+    connection = request.environ["werkzeug.socket"]
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    # `close` would wait for the server's file objects. Replacing the descriptor closes the socket at once.
+    with socket.socket() as unconnected:
+        os.dup2(unconnected.fileno(), connection.fileno())
 
 
 class S3:

@@ -13,7 +13,7 @@ from backup_support import at, back_up, delete, held, listed, noise, position, t
 from calls import TIMEOUT, create, fresh, nullable, publish, publish_many, read_all, until
 from cli_support import cli, started
 from harness import Server
-from s3_server import error
+from s3_server import error, reset_connection
 from servers import NO_FAILOVER, Servers, described
 from table_support import read
 
@@ -205,6 +205,24 @@ def test_lost_answers_and_a_busy_storage_cost_no_backup(shared, stubs, s3, url):
     s3.gate = gate
     back_up(shared, url, name)
     assert restored(shared, url) == contents(stubs, name)
+
+
+def test_connection_that_is_reset_after_the_manifest_costs_no_backup(shared, stubs, s3, url):
+    name, statuses = create(stubs), []
+    publish(stubs, name, b"x")
+
+    def gate(request, answer):
+        response = answer()
+        if request.method == "PUT" and "/backups/" in request.path:
+            statuses.append(response.status_code)
+            if len(statuses) == 1:
+                reset_connection(request)
+        return response
+
+    s3.gate = gate
+    back_up(shared, url, name)
+    assert statuses == [200, 412]  # the second attempt finds the manifest of the first
+    assert listed(url) == [1]
 
 
 def test_keep_spares_what_is_needed_and_what_is_not_ours(shared, stubs, s3, url):
