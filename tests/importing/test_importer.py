@@ -278,6 +278,16 @@ def test_target_directory_must_be_separate_and_empty(tmp_path):
     assert "is not empty" in bring(old, to=tmp_path / "used", status=1).err
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory to another user")
+def test_root_does_not_import_into_a_directory_of_the_servers_user(tmp_path):
+    old, home = write_directory(tmp_path / "old", [creation(stream("a"))]), tmp_path / "home"
+    home.mkdir()
+    os.chown(home, 65534, 65534)
+    for target in (home, home / "new" / "data"):
+        assert "sudo -u '#65534'" in bring(old, to=target, status=1).err
+    assert not list(home.iterdir())
+
+
 # ---- clusters ----
 
 

@@ -12,11 +12,11 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from liftbridge.protocol.token_file import TokenEntry, TokenFileError, is_entry, parse_entry, read, read_lines
-from liftbridge.util.durable_files import replacing
+from liftbridge.util.durable_files import replace_secret
 
 
 def change_token_file(path: Path, edit: Callable[[tuple[TokenEntry, ...]], tuple[TokenEntry, ...]]) -> None:
@@ -29,7 +29,7 @@ def change_token_file(path: Path, edit: Callable[[tuple[TokenEntry, ...]], tuple
         with _locked(path.parent):
             old = read(path) if path.exists() else ()
             new = edit(old)
-            _replace(path, _rewritten(path, old, new))
+            replace_secret(path, _rewritten(path, old, new))
     except OSError as error:
         raise TokenFileError(f"cannot write {path}: {error.strerror or error}") from None
 
@@ -53,14 +53,3 @@ def _locked(directory: Path) -> Iterator[None]:
         yield
     finally:
         os.close(descriptor)
-
-
-def _replace(path: Path, text: str) -> None:
-    """Replace a file atomically, preserving its owner and its group's read permission."""
-    with replacing(path) as file:
-        file.write(text.encode())
-        with suppress(FileNotFoundError):
-            old = path.stat()
-            if (old.st_uid, old.st_gid) != (os.geteuid(), os.getegid()):
-                os.fchown(file.fileno(), old.st_uid, old.st_gid)
-            os.fchmod(file.fileno(), 0o600 | (old.st_mode & 0o040))

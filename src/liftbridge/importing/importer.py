@@ -13,6 +13,7 @@ messages as the original.
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -32,6 +33,7 @@ from liftbridge.broker.datadir.identity import (
     STATE_FILE,
     DataDirectory,
 )
+from liftbridge.broker.offline.directory import wrong_user_text
 from liftbridge.broker.offline.imported import write_metadata
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.importing.errors import DataImportError
@@ -182,6 +184,10 @@ class DataDirectoryImporter:
                     f"{self._target} and {path} overlap; name a new directory with --data-dir, outside "
                     "of the original's data directory"
                 )
+        # A directory of root may be a mount point, or hold the directories of many users.
+        existing = next(path for path in (target, *target.parents) if path.exists())
+        if (owner := existing.stat().st_uid) != 0 and os.geteuid() == 0:
+            raise DataImportError(wrong_user_text(existing, owner))
         if not target.is_dir() or (target / IMPORT_FILE).exists():
             return
         # An import that was interrupted right at its start leaves only these two files.

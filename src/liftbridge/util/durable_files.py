@@ -133,6 +133,23 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
         yield file
 
 
+def replace_secret(path: Path, text: str) -> None:
+    """Replace a secret that a server reads, and keep its owner and its group's permission to read it.
+
+    A new file is private. If root writes it, it gets the owner of its directory.
+    """
+    with replacing(path) as file:
+        file.write(text.encode())
+        if path.exists():
+            old = path.stat()
+            if (old.st_uid, old.st_gid) != (os.geteuid(), os.getegid()):
+                os.fchown(file.fileno(), old.st_uid, old.st_gid)
+            os.fchmod(file.fileno(), 0o600 | (old.st_mode & 0o040))
+        elif os.geteuid() == 0 and (directory := path.parent.stat()).st_uid != 0:
+            os.fchown(file.fileno(), directory.st_uid, directory.st_gid)
+    sync_directory(path.parent)
+
+
 @contextmanager
 def _sync_and_rename(
     descriptor: int,

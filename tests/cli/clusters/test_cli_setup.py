@@ -1,6 +1,7 @@
 """`cluster init`, `add-host` and `renew`: their files and refusals. Servers run in test_deploy_hosts.py."""
 
 import json
+import os
 import shutil
 import stat
 import subprocess
@@ -164,6 +165,23 @@ def test_renewal_replaces_only_certificates_and_finds_a_moved_key(run, out, tmp_
     run("renew", "--ca-key", key, "--tls-name", "10.1.1.1")
     run("renew", "--ca-key", key)
     assert names_of(out / "b") == ["b", "10.1.1.1", *LOCAL]
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file to another user")
+def test_renewal_by_root_leaves_certificates_that_the_servers_can_read(run, out):
+    run("init", "a", "b", "c")
+    files = [out / host / "server.pem" for host in "abc"]
+    os.chown(files[0], 65534, 65534)
+    os.chown(files[1], 0, 65534)
+    files[1].chmod(0o640)
+    os.chown(out / "c", 65534, 65534)
+    files[2].unlink()
+    run("renew")
+    assert [(each.st_uid, each.st_gid, stat.S_IMODE(each.st_mode)) for each in map(os.stat, files)] == [
+        (65534, 65534, 0o600),
+        (0, 65534, 0o640),
+        (65534, 65534, 0o600),
+    ]
 
 
 def test_renewal_can_move_to_another_ca(run, out, tmp_path):

@@ -1,7 +1,7 @@
 """The operator's folder of a cluster: a subfolder for each host, and `admin`, which stays with the operator.
 
 Invariants:
-- Only the owner can read what is written here, and git ignores it.
+- Only the owner can read a new file, and git ignores it. A file that is replaced keeps its owner and group.
 - No host's folder has the CA's key or the administrator's token.
 - `create` and `add_host` replace no file of a host, and leave nothing behind if they fail. `renew` replaces
   only certificates. Each shares a file with its key, so that a server never sees half of a pair.
@@ -36,7 +36,7 @@ from liftbridge.admin.setup.plan import (
     hosts_of,
 )
 from liftbridge.protocol import token_file
-from liftbridge.util.durable_files import make_directory, replace_file, replacing, sync_directory
+from liftbridge.util.durable_files import make_directory, replace_file, replace_secret, sync_directory
 from liftbridge.util.limited_files import read_text
 from liftbridge.util.private_files import try_lock
 
@@ -99,7 +99,7 @@ def add_host(out: Path, text: str, ca_key: Path | None) -> tuple[ClusterPlan, Ho
         shared = _shared_files(out, old)
         folder = _host_folder(plan, host, _authority(out, plan, ca_key), shared, is_founder=False)
         _write_new(out, {host.name: folder}, undo)
-        _replace(out / ADMIN_FOLDER / PLAN, _plan_text(plan))
+        replace_secret(out / ADMIN_FOLDER / PLAN, _plan_text(plan))
         undo.pop_all()
     return plan, host
 
@@ -111,10 +111,10 @@ def renew(out: Path, tls_names: Sequence[str], ca_key: Path | None) -> tuple[Clu
         authority = _authority(out, plan, ca_key)
         issued = {host.name: _certificate(plan, host, authority) for host in plan.hosts}
         if plan != old:
-            _replace(out / ADMIN_FOLDER / PLAN, _plan_text(plan))
+            replace_secret(out / ADMIN_FOLDER / PLAN, _plan_text(plan))
         for name, text in issued.items():
             make_directory(out / name)  # the operator may have moved it to its host
-            _replace(out / name / files.CERTIFICATE, text)
+            replace_secret(out / name / files.CERTIFICATE, text)
     return plan, authority.expiry()
 
 
@@ -169,12 +169,6 @@ def _write_new(out: Path, folders: Folders, undo: ExitStack) -> None:
         for file, text in {**_IGNORED_BY_GIT, **contents}.items():
             replace_file(out / name / file, text.encode())
     sync_directory(out)
-
-
-def _replace(path: Path, text: str) -> None:
-    with replacing(path) as file:
-        file.write(text.encode())
-    sync_directory(path.parent)
 
 
 def _plan_text(plan: ClusterPlan) -> str:

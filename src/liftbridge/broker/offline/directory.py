@@ -146,10 +146,7 @@ class OfflineDirectory:
         # The directory itself may be a mount point, which belongs to root.
         for file in (*self.path.glob(STATE_FILE), *self.path.glob(METADATA_DIRECTORY)):
             if (owner := file.stat().st_uid) != os.geteuid():
-                raise OfflineDirectoryError(
-                    f"run this as user {owner}, who owns {file} and has to read the new files; for example, "
-                    f"begin the command with `sudo -u '#{owner}'`"
-                )
+                raise OfflineDirectoryError(wrong_user_text(file, owner))
 
     @property
     def is_unfinished(self) -> bool:
@@ -200,6 +197,14 @@ class OfflineDirectory:
         # A damaged manifest has to stay as it is until a server has added the logs that it lacks.
         write_ahead = WriteAheadLog(self.path, manifest if manifest.is_intact else Manifest(is_intact=False))
         write_with_reserve(self.path, write_ahead.clear)
+
+
+def wrong_user_text(path: Path, owner: int) -> str:
+    """Return the refusal of a command whose files the server's user could not read."""
+    return (
+        f"run this as user {owner}, who owns {path} and has to read the new files; for example, begin the "
+        f"command with `sudo -u '#{owner}'`"
+    )
 
 
 def _is_read_only(path: Path) -> bool:
