@@ -11,7 +11,8 @@ from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.util.quantities import parse_duration
+from liftbridge.protocol.stream_settings import FIELDS
+from liftbridge.util.quantities import INT64_MAX, parse_duration
 
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "sixteen bytes ok"}
 
@@ -26,6 +27,14 @@ def settings_of_a_partition(config, own, subject="orders"):
 @pytest.fixture
 def resolve():
     return lambda config, **own: settings_of_a_partition(config, StreamSettings(**own))
+
+
+def test_longest_durations_of_the_api_fit_into_64_bits(resolve):
+    durations = [name for name, setting in FIELDS.items() if setting.kind == "duration"]
+    for name in durations:
+        streams = resolve({}, **{name: INT64_MAX}).streams
+        assert getattr(streams, FIELDS[name].config_field) == INT64_MAX
+        assert max(getattr(streams, FIELDS[each].config_field) for each in durations) == INT64_MAX
 
 
 @pytest.mark.parametrize("own, expected", [(None, 60_000_000_000), (0, 0), (7, 7_000_000)])

@@ -79,7 +79,7 @@ def _with_overrides(config: ServerConfig, stream: StreamRecord) -> StreamsConfig
         values.update(retention_max_age=0)
     for setting in CONFIGURABLE:
         if (value := getattr(own, setting.field)) is not None:
-            values[setting.config_field] = value * MILLISECOND if setting.kind == "duration" else value
+            values[setting.config_field] = _nanoseconds(value) if setting.kind == "duration" else value
     values.update(
         retention_max_age=values["retention_max_age"] or 0,
         cleaner_interval=_cleaner_interval(server, own),
@@ -88,13 +88,18 @@ def _with_overrides(config: ServerConfig, stream: StreamRecord) -> StreamsConfig
         compact_max_goroutines=own.compact_max_goroutines or server.compact_max_goroutines,
         nats_acks=has_nats_acks(config, stream),
         # These two do not follow the server, because a stream stores their defaults (`stored_defaults`).
-        dedup_window=min((own.dedup_window_ms or 0) * MILLISECOND, INT64_MAX),
+        dedup_window=_nanoseconds(own.dedup_window_ms or 0),
         durability=own.durability or REPLICATED,
     )
     if stream.name == CURSORS_STREAM:
         # This is the only internal stream that may be paused. A message without a value deletes its cursor.
         values.update(auto_pause_time=config.cursors.stream_auto_pause_time, compact_tombstones=True)
     return _shared_section(**values)
+
+
+def _nanoseconds(milliseconds: int) -> int:
+    """Convert a duration of the API. The extensions have 64 bits for it, which is enough for 292 years."""
+    return min(milliseconds * MILLISECOND, INT64_MAX)
 
 
 def has_nats_acks(config: ServerConfig, stream: StreamRecord) -> bool:
@@ -174,7 +179,7 @@ def _cleaner_interval(server: StreamsConfig, own: StreamSettings) -> int:
     retention time, though never below one second.
     """
     if own.cleaner_interval_ms:
-        return own.cleaner_interval_ms * MILLISECOND
+        return _nanoseconds(own.cleaner_interval_ms)
     interval = server.cleaner_interval or 300 * SECOND
     if own.retention_max_age_ms:
         return min(interval, max(own.retention_max_age_ms * MILLISECOND // 2, SECOND))
@@ -187,7 +192,7 @@ def _segment_max_age(age: int, own: StreamSettings) -> int:
     Retention removes whole segments, so a segment must not span more than the stream's retention time.
     """
     if own.segment_max_age_ms is None and own.retention_max_age_ms:
-        retention = own.retention_max_age_ms * MILLISECOND
+        retention = _nanoseconds(own.retention_max_age_ms)
         return min(age or retention, retention)
     return age
 
