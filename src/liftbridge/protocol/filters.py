@@ -25,6 +25,11 @@ MAX_SUBJECTS = 10_000
 MAX_WILDCARD_SUBJECTS = 256
 MAX_HEADERS = 64
 MAX_SUBJECT_BYTES = 2048
+# A server prepares a member's filter once for each partition. A small filter costs less than the partition's
+# reader itself, so only a larger one limits the number of partitions.
+MAX_MEMBER_BYTES = 64 << 20
+_SMALL_BYTES = 16 << 10
+_ENTRY_OVERHEAD = 256
 
 _FORBIDDEN_CHARACTER = re.compile(r"[\x00-\x20\x7f]")
 _T = TypeVar("_T")
@@ -102,6 +107,18 @@ class SubscriptionFilter:
 
     def __bool__(self) -> bool:
         return bool(self.subjects or self.keys or self.headers)
+
+    def check_partitions(self, count: int) -> None:
+        """Raise ValueError if the filter is too large for a group member that may read `count` partitions."""
+        headers = (name.encode() + (value or b"") for name, value in self.headers)
+        # Each subject is also matched with the partition's number appended.
+        entries = [*self.keys, *headers, *(subject.encode() for subject in self.subjects for _ in range(2))]
+        size = sum(map(len, entries)) + _ENTRY_OVERHEAD * len(entries)
+        if size > _SMALL_BYTES and size * count > MAX_MEMBER_BYTES:
+            raise ValueError(
+                f"the member's streams have {count:,} partitions, but a filter of this size is allowed for "
+                f"at most {MAX_MEMBER_BYTES // size:,}; use wildcards or fewer keys, or filter in the program"
+            )
 
     def fill(self, request: Any) -> None:
         """Add the filter to a `SubscribeRequest`. This does not set `reportSkipped`."""

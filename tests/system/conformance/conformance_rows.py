@@ -419,6 +419,8 @@ METADATA = _area(
         "1.0",
         "`FetchMetadata` lists the broker, the streams, and each partition with its leader and ISR. An "
         "unknown stream or group gets an entry with an error code.",
+        "",
+        "A name that the request repeats gets only one entry.",
     ),
     (
         "Broker list cache",
@@ -823,6 +825,11 @@ REFUSED = (
         "bytes.",
         "Some protobuf libraries cannot decode it. If such an envelope arrives over NATS, it is stored as a "
         "plain message.",
+    ),
+    (
+        "A request has more than 100,000 entries in one list, or a string of more than 64 KiB.",
+        "Such a request could keep the server from serving others for seconds, so it fails with "
+        "`INVALID_ARGUMENT`. See [the work of a request](limits.md#the-work-of-a-request).",
     ),
     (
         "A duration has no unit and is implausibly short, such as `604800`.",

@@ -396,7 +396,7 @@ def test_extreme_numbers_are_handled(api):
 
 
 def test_unknown_streams_are_reported(api):
-    for name in ("", "nope", "x" * 100_000, "../../etc/passwd", "a\r\nb"):
+    for name in ("", "nope", "x" * 60_000, "../../etc/passwd", "a\r\nb"):
         for request, call in (
             (api_pb2.SubscribeRequest(stream=name), api.Subscribe),
             (api_pb2.PublishRequest(stream=name), api.Publish),

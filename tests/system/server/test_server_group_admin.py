@@ -117,6 +117,31 @@ def test_reset_moves_positions_unless_it_is_a_dry_run(stubs, operator):
     assert places(described) == [(name, 0, -1, 9, 10), (name, 1, -1, -1, 0)]
 
 
+def test_dry_run_of_a_reset_works_while_the_group_has_members(stubs, operator):
+    name, group = create(stubs), fresh("group")
+    publish_many(stubs, name, [b"x"] * 5)
+    handled(stubs, group, name, 2)
+    join(stubs, group, "one", name)
+    (reset,) = operator.ResetGroup(group=group, latest=True, dry_run=True).positions
+    assert (reset.before, reset.after, position(stubs, group, name)) == (2, 4, 2)
+    with refused(IMPOSSIBLE, "is active"):
+        operator.ResetGroup(group=group, latest=True)
+
+
+def test_large_filter_limits_the_partitions_of_a_member(stubs, operator):
+    name, group = create(stubs, partitions=11), fresh("group")
+
+    def consume(keys):
+        request = api_pb2.ConsumeRequest(open={"groupId": group, "streams": [f"{name}*"], "keys": keys})
+        return list(stubs.Consume(iter([request]), timeout=TIMEOUT))
+
+    keys = [b"%0400d" % number for number in range(10_000)]
+    with refused(grpc.StatusCode.INVALID_ARGUMENT, "have 11 partitions, but a filter of this size"):
+        consume(keys)
+    assert not operator.DescribeGroups(groups=[group]).groups
+    consume(keys[:10])
+
+
 def test_lag_covers_unread_partitions_and_only_what_can_be_read(stubs, operator):
     name, group = create(stubs, partitions=3), fresh("group")
     for partition in range(3):

@@ -29,6 +29,7 @@ LIST = PeerRequest("cursors.list", internal_pb2.CursorQuery, positions_pb2.Curso
 PAGE_SIZE = 10_000
 # The maximum number of group positions that are listed together.
 MAX_POSITIONS = 200_000
+TOO_MANY_POSITIONS = f"there are more than {MAX_POSITIONS} positions; ask for single groups by their ids"
 # The pages that are on their way hold at most as many positions again.
 _MAX_CONCURRENT_PAGES = MAX_POSITIONS // PAGE_SIZE
 # How long the leader of a partition of `__cursors` may take to return a page.
@@ -114,10 +115,7 @@ class ClusterCursorLister:
                 if not page.last:
                     return problems
                 if sum(map(len, positions.by_group.values())) >= MAX_POSITIONS:
-                    text = (
-                        f"there are more than {MAX_POSITIONS} positions; ask for single groups by their ids"
-                    )
-                    return [*problems, text]
+                    return [*problems, TOO_MANY_POSITIONS]
                 query.after = page.last
 
         for problems in await visit_all(add_pages, numbers, _MAX_CONCURRENT_PAGES):

@@ -4,7 +4,8 @@ The metadata contains only groups that have members. A group without members is 
 which are cursors (`cursors/listing.py`). The end offsets come from the partition leaders.
 
 A reset or deletion is refused while the group has members, because they would overwrite the change with
-their own positions. The positions in a stream to which no member subscribes can be deleted at any time.
+their own positions. A dry run, and the deletion of the positions in a stream to which no member subscribes,
+work at any time.
 
 A skip (`core/metadata/skips.py`) that the group has passed has no effect. The group's next skip removes it.
 When a skip returns, no replica delivers the message to the group (`partitions/reading/erasure_guard.py`).
@@ -16,10 +17,15 @@ tests/virtual/test_virtual_group_operations.py.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
-from liftbridge.broker.cursors.listing import ClusterCursorLister
+from liftbridge.broker.cursors.listing import (
+    MAX_POSITIONS,
+    TOO_MANY_POSITIONS,
+    ClusterCursorLister,
+    ConsumerGroupPositions,
+)
 from liftbridge.broker.cursors.store import NO_POSITION, CursorStore
 from liftbridge.broker.groups.backlogs import Backlog, BacklogLookup, ReaderPosition
 from liftbridge.broker.metadata.controller import MetadataController
@@ -67,14 +73,8 @@ class GroupAdmin:
     ) -> cluster_pb2.DescribeGroupsResponse:
         """Return groups with their members, positions and lag. Groups that do not exist are omitted."""
         stored = await self._listing.of_groups(request.groups)
+        places = await self._rows_of(request.groups, stored)
         response = cluster_pb2.DescribeGroupsResponse(incomplete="; ".join(dict.fromkeys(stored.problems)))
-        names = dict.fromkeys(request.groups or sorted({*self._state.groups, *stored.by_group}))
-        places: dict[str, dict[StreamPartition, int | None]] = {}
-        async for name in in_slices(names):
-            group = self._state.groups.get(name)
-            if group is not None or name in stored.by_group:
-                places[name] = dict.fromkeys(() if group is None else self._subscribed_partitions(group))
-                places[name].update(with_unread(self._state, stored.by_group.get(name, {})))
         bounds = await self._offsets.bounds(
             {stream for group_places in places.values() for stream, _ in group_places}
         )
@@ -101,6 +101,26 @@ class GroupAdmin:
                 entry.positions.append(described)
         response.time = time.time_ns()
         return response
+
+    async def _rows_of(
+        self, names: Sequence[str], stored: ConsumerGroupPositions
+    ) -> dict[str, dict[StreamPartition, int | None]]:
+        """Return each group's position, or None, in all partitions of its streams.
+
+        One stored position can stand for many partitions, so the limit of the listing applies here again.
+        """
+        known = {*self._state.groups, *stored.by_group}
+        rows: dict[str, dict[StreamPartition, int | None]] = {}
+        count = 0
+        async for name in in_slices(filter(known.__contains__, dict.fromkeys(names or sorted(known)))):
+            if count >= MAX_POSITIONS:
+                stored.problems.append(TOO_MANY_POSITIONS)
+                continue  # Trio warns of an asynchronous generator that is not exhausted
+            group = self._state.groups.get(name)
+            rows[name] = dict.fromkeys(() if group is None else self._subscribed_partitions(group))
+            rows[name].update(with_unread(self._state, stored.by_group.get(name, {})))
+            count += len(rows[name])
+        return rows
 
     async def streams_of(self, name: str) -> list[str]:
         """Return the streams that a group reads or has positions in. Raises MetadataError."""
@@ -165,7 +185,8 @@ class GroupAdmin:
         check_ids(groupId=request.group)
         offsets = _listed_offsets(request)
         await self._controller.refresh()
-        self._check_inactive(request.group)
+        if not request.dry_run:
+            self._check_inactive(request.group)
         before = await self._positions(request.group)
         places = self._existing(offsets) if offsets else self._selected_partitions(request, before)
         bounds = await self._offsets.bounds_of(places)

@@ -21,7 +21,7 @@ from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.core.metadata.validation import shown
-from liftbridge.net.rpc import EncodedGrpcMessages, RpcFailedError, RpcRequest, rpc_error
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcFailedError, RpcRequest, decode_request, rpc_error
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 from liftbridge.protocol.queue_settings import MAX_DELIVER, MAX_GROUP_BYTES, is_name
@@ -163,7 +163,7 @@ def _decode(data: bytes | bytearray | memoryview) -> list[pb.WorkRequest]:
         begin = at + PREFIX_SIZE
         at = begin + PREFIX.unpack_from(whole, at)[1]
         try:
-            requests.append(pb.WorkRequest.FromString(whole[begin:at]))
+            requests.append(decode_request(pb.WorkRequest, whole[begin:at]))
         except DecodeError as error:
             raise _invalid(f"malformed protobuf: a request of Work is not a WorkRequest: {error}") from None
     return requests

@@ -344,7 +344,12 @@ class RestoreHandler:
             raise _not_leading(partition)
         log = partition.replica_log.log
         with trio.move_on_after(TURN_TIMEOUT):
-            while _may_commit(partition, leader_role) and log.next_offset < after:
+            # A partition that accepts messages is not being restored, so no earlier request will come.
+            while (
+                _may_commit(partition, leader_role)
+                and partition.metadata.readonly
+                and log.next_offset < after
+            ):
                 await partition.waiters.wait()
         while _may_commit(partition, leader_role) and partition in self._moving_start:
             await partition.waiters.wait()

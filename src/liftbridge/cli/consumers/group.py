@@ -50,7 +50,7 @@ def parser() -> argparse.ArgumentParser:
     )
     add_partitions(reset)
     reset.add_argument(
-        "--dry-run", action="store_true", help="show the new positions without changing anything"
+        "--dry-run", action="store_true", help="only show the new positions; members may keep running"
     )
     add_client_action(reset, _reset)
     delete = actions.add_parser(

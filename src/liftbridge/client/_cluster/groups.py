@@ -177,13 +177,13 @@ class ClusterConsumerGroupMixin(ClusterMixinBase):
                 mapping also replaces `stream` and `partitions`.
             stream: The stream to reset. Defaults to all streams in which the group has a position.
             partitions: The partitions of `stream`, or of the group's only stream. Defaults to all.
-            dry_run: Only return what would change.
+            dry_run: Only return what would change. The group may then have members.
 
         Returns:
             The old and the new position in each partition.
 
         Raises:
-            RpcError: With FAILED_PRECONDITION, if the group has members.
+            RpcError: With FAILED_PRECONDITION, if the group has members and this is no dry run.
             NotFoundError: The stream or partition does not exist, or no `stream` is given and the group
                 has no position.
             UnsupportedError: `to` is a mapping, and the server is older than 0.10.0. Nothing was changed.

@@ -2,9 +2,10 @@
 
 `server` accepts a connection, `connection` reads its frames and `headers` decodes them, a `stream` buffers
 the request and sends responses in the order of `send_queue`, and `call` runs the servicer's method. `limits`
-defines the limits for each peer, and `request_budget` and `budget` the memory that all share. A handler gets
-a `context`, a `request` and `messages`, which `compression` may compress. `inline_calls` serves calls without
-a task, `deadlines` ends them in time, and `peer_calls` serves calls between servers.
+defines the limits for each peer, `request_limits` those for each request, and `request_budget` and `budget`
+the memory that all share. A handler gets a `context`, a `request` and `messages`, which `compression` may
+compress. `inline_calls` serves calls without a task, `deadlines` ends them in time, and `peer_calls` serves
+calls between servers.
 """
 
 from .call import AdmissionPendingException, inline, raw_requests
@@ -18,6 +19,7 @@ from .message_stream import Http2MessageStream
 from .messages import EncodedGrpcMessages
 from .peer_calls import RawGrpcCall, RawGrpcService, RawHandler
 from .request import NonblockingResponseSender, RpcRequest
+from .request_limits import decode_request
 from .server import RpcServer, client_address
 
 __all__ = [
@@ -37,6 +39,7 @@ __all__ = [
     "rpc_error",
     "AdmissionPendingException",
     "raw_requests",
+    "decode_request",
     "inline",
     "InlineUnaryCall",
     "Http2MessageStream",

@@ -26,6 +26,7 @@ from .inline_calls import InlineHandler, InlineUnaryCall
 from .messages import EncodedGrpcMessages
 from .peer_calls import RawGrpcCall, RawGrpcService, RawHandler
 from .request import RpcRequest
+from .request_limits import decode_request
 from .stream import Http2ServerStream
 
 _GENERATED = "_grpc"  # the suffix of purerpc's generated modules
@@ -213,13 +214,11 @@ class RpcMethod:
             await trio.lowlevel.checkpoint()
 
     def _decode(self, data: bytes) -> Message:
-        message = self._request_type()
         try:
-            message.ParseFromString(data)
+            return decode_request(self._request_type, data)
         except DecodeError as error:
-            text = f"the request of {self._name} is not a {message.DESCRIPTOR.full_name}: {error}"
+            text = f"the request of {self._name} is not a {self._request_type.DESCRIPTOR.full_name}: {error}"
             raise rpc_error(Reason.INTERNAL, text) from None
-        return message
 
 
 class RawRpcMethod(RpcMethod):

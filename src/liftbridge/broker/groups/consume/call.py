@@ -140,6 +140,7 @@ class ConsumeCall:
             try:
                 self._on_request(first)
                 streams = await self._first_streams()
+                self._check_filter(streams)
                 await self._period.find_new_streams(streams)
                 await self._join(streams)
                 await self._run_member(requests)
@@ -159,6 +160,15 @@ class ConsumeCall:
             return self._settings.streams
         check_join(self.member.group, self.member.consumer, self._patterns)
         return await self._cluster.patterns.begin(self._client, self.member.group, self._patterns)
+
+    def _check_filter(self, streams: Sequence[str]) -> None:
+        """Count all partitions, so that a member is not refused later just because others have left."""
+        if self._filter:
+            existing = filter(None, map(self._cluster.controller.state.streams.get, streams))
+            try:
+                self._filter.check_partitions(sum(len(stream.partitions) for stream in existing))
+            except ValueError as error:
+                raise invalid(str(error)) from error
 
     async def _join(self, streams: Sequence[str]) -> None:
         member = self.member

@@ -76,6 +76,7 @@ class ConsumeHandler:
             first = await anext(requests, first)
         if not first.HasField("open"):
             raise invalid("the first request of Consume needs `open`")
+        first.open.streams[:] = list(dict.fromkeys(first.open.streams))
         with ExitStack() as stack:
             authorizer = self._access.authorizer
             named = self._without_patterns(first.open)
