@@ -119,6 +119,15 @@ def test_credit_follows_the_duration_of_jobs(duration, offers):
     assert [each.offer for each in partitions] == offers
 
 
+def test_credit_refills_the_emptiest_partitions_instead_of_all():
+    credit, partitions = credit_of(10, 1e-5)
+    for each in partitions[:7]:
+        deliver(each, *range(100))
+    credit.started_at = 0.0
+    credit.share(0, 0.0)
+    assert [each.offer for each in partitions] == [0] * 7 + [100] * 3
+
+
 def test_large_jobs_get_a_small_reserve():
     credit, (only,) = credit_of(1, 1e-5)
     credit.size = 1 << 20

@@ -8,8 +8,9 @@ bytes than the link has shown to deliver in that time, because the responses tha
 behind the jobs.
 
 Credit is the number of jobs that a partition leader may send. It is divided among the partitions that have
-jobs, round-robin if there is not enough for all. An empty partition keeps its unused credit (its `offer`), so
-that its next job arrives immediately, but that credit does not count towards the worker's total.
+jobs, round-robin if there is not enough for all. A request costs as much as dozens of short jobs, so credit
+refills a few partitions completely instead of all of them a little. An empty partition keeps its unused
+credit (its `offer`), so that its next job arrives immediately, but that does not count towards the total.
 """
 
 from __future__ import annotations
@@ -33,7 +34,6 @@ _STALL_SECONDS = 0.2  # seconds that excess prefetched jobs may wait on a local 
 _RESERVE_TOLERANCE = 4  # prefetched jobs are released only above this multiple of the prefetch target
 _FIRST_RESERVE_BYTES = 256 << 10
 _MAX_RESERVE_BYTES = 16 << 20
-_DEFAULT_MAX_RATE = 20_000  # jobs per second, which limits the reserve unless the program does
 _DEFAULT_MAX_RESERVE = 5_000
 # The maximum number of started jobs per partition, which bounds the results that must be resent after a
 # reconnect.
@@ -48,7 +48,7 @@ class CreditAllocator:
     """The allocator of one worker's credit, the number of jobs that leaders may send to it.
 
     Args:
-        max_reserve: The maximum number of prefetched jobs, or None to let it grow with the round trip.
+        max_reserve: The maximum number of prefetched jobs, or None for the default.
 
     Attributes:
         link: The round trip to the nearest leader, and the bytes of jobs that have arrived within a horizon.
@@ -60,7 +60,7 @@ class CreditAllocator:
     """
 
     def __init__(self, max_reserve: int | None) -> None:
-        self._max_reserve = max_reserve
+        self._max_reserve = _DEFAULT_MAX_RESERVE if max_reserve is None else max_reserve
         self.partitions: deque[PartitionJobTracker] = deque()
         self.duration = math.inf
         self.size = 1.0
@@ -114,7 +114,7 @@ class CreditAllocator:
         job_count = waiting + target - reserved - sum([each.offer for each in busy])
         # Do not send a request if only a small fraction of the prefetch target is missing.
         if busy and job_count > target // _RESERVE_TOLERANCE:
-            self._grant(busy[:job_count], job_count, now)
+            self._grant(busy, job_count, math.ceil((waiting + target) / len(busy)), now)
         if starving:
             for partition in usable:
                 if not partition.offer:
@@ -131,10 +131,7 @@ class CreditAllocator:
         if self.duration < _SHORT_ROUND_TRIPS * link.round_trip:
             by_time = math.ceil(by_time)
         by_size = min(link.size * seconds / link.horizon, _MAX_RESERVE_BYTES) / self.size
-        limit = self._max_reserve
-        if limit is None:
-            limit = min(round(_DEFAULT_MAX_RATE * seconds), _DEFAULT_MAX_RESERVE)
-        return int(min(limit, by_time, by_size))
+        return int(min(self._max_reserve, by_time, by_size))
 
     @property
     def _stall_seconds(self) -> float:
@@ -155,8 +152,12 @@ class CreditAllocator:
                 partition.give_back(count)
                 surplus -= count
 
-    def _grant(self, chosen: list[PartitionJobTracker], job_count: int, now: float) -> None:
-        each_gets, rest = divmod(job_count, len(chosen))
-        for index, partition in enumerate(chosen):
-            partition.ask(each_gets + (index < rest), now)
-        self.partitions.rotate(-1 - self.partitions.index(chosen[-1]))
+    def _grant(self, busy: list[PartitionJobTracker], job_count: int, share: int, now: float) -> None:
+        """Fill the emptiest partitions up to their `share` of the jobs, until `job_count` is used up."""
+        for partition in sorted(busy, key=lambda each: each.prefetched + each.offer):
+            count = min(job_count, share - partition.prefetched - partition.offer)
+            partition.ask(count, now)
+            job_count -= count
+            if not job_count:
+                break
+        self.partitions.rotate(-1 - self.partitions.index(partition))

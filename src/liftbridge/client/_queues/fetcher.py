@@ -27,7 +27,7 @@ import anyio.abc
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._queues.calls import ReconnectingWorkerCall
 from liftbridge.client._queues.credit import CreditAllocator
-from liftbridge.client._queues.holdings import JobDelivery, JobResult, PartitionJobTracker
+from liftbridge.client._queues.holdings import DONE, JobDelivery, JobResult, PartitionJobTracker
 from liftbridge.client._queues.leases import LeaseRenewalThread, poll_interval
 from liftbridge.client._queues.loans import JobLoan
 from liftbridge.client._queues.outcomes import is_shutdown, reason_of
@@ -150,16 +150,20 @@ class WorkerJobFetcher:
 
     async def take(self) -> JobDelivery | None:
         """Start and return the next job, or None after `stop`. Raises the error that ended the worker."""
-        credit = self.credit
+        credit, ready = self.credit, self._ready
         while not self.stopped:
             now = monotonic()
-            job = self._start_next(now)
-            if job is None:
+            while ready and not (ready[0].reserve and now < ready[0].valid_until):
+                ready.popleft()  # the partition is put back when its leader sends more jobs
+            if not ready:
                 await self._wait(now)
                 continue
+            job = ready[0].start(now)
             credit.started_at = now
-            batch_notice = credit.duration < _SHORT_JOB_SECONDS and now < self._batch_end and not job.suspect
-            if batch_notice or await self._announce(job):
+            if credit.duration < _SHORT_JOB_SECONDS and now < self._batch_end and not job.suspect:
+                return job  # the next job comes from the same partition, so that one request reports both
+            ready.rotate(-1)
+            if await self._announce(job):
                 return job
         if self.failure is not None:
             raise self.failure
@@ -195,7 +199,7 @@ class WorkerJobFetcher:
         if self._on_handled is not None:
             self._report_handled(job, error)
         if error is None:
-            job.holdings.finish(job, JobResult.DONE)
+            job.holdings.finish(job, DONE)
         else:
             job.holdings.finish(job, JobResult.RETRY, reason_of(error))
         if self.spans is not None:
@@ -273,16 +277,6 @@ class WorkerJobFetcher:
         return [job for each in self.credit.partitions for job in each.started.values() if job.result is None]
 
     # Taking jobs.
-
-    def _start_next(self, now: float) -> JobDelivery | None:
-        ready = self._ready
-        while ready:
-            holdings = ready[0]
-            if holdings.reserve and now < holdings.valid_until:
-                ready.rotate(-1)
-                return holdings.start(now)
-            ready.popleft()  # the partition is put back into `ready` when its leader sends more jobs
-        return None
 
     async def _wait(self, now: float) -> None:
         self._router.tasks.check_loop()

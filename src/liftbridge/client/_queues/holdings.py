@@ -141,9 +141,16 @@ class PartitionJobTracker:
         if not self.dirty:
             self.mark_dirty()
 
+    def finish_unstarted(self, jobs: list[JobDelivery]) -> None:
+        """Record the success of lent jobs, which have never been marked as started."""
+        for job in jobs:
+            job.result = DONE
+            self.started[job.offset] = job
+        self._done += jobs
+
     @property
     def prefetched(self) -> int:
-        return len(self.reserve) + sum(self.loans.values())
+        return len(self.reserve) + (sum(self.loans.values()) if self.loans else 0)
 
     def recall_loans(self) -> None:
         for recall in reversed(list(self.loans)):  # which restores the order of the reserve

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import islice, takewhile
 from time import monotonic
 
 from liftbridge.client._queues.holdings import DONE, JobDelivery
@@ -36,9 +35,13 @@ class JobLoan:
         self.until = until
         self._on_recall = on_recall
         holdings = current.holdings
-        # The leader must learn of a redelivered job before it starts.
-        self._jobs = list(takewhile(lambda job: not job.suspect, islice(holdings.reserve, count)))
-        self._unstarted = deque(holdings.reserve.popleft() for _ in self._jobs)
+        self._jobs: list[JobDelivery] = []
+        reserve = holdings.reserve
+        for _ in range(min(count, len(reserve))):
+            if reserve[0].suspect:  # the leader must learn of a redelivered job before it starts
+                break
+            self._jobs.append(reserve.popleft())
+        self._unstarted = deque(self._jobs)
         holdings.loans[self.recall] = len(self._jobs)
 
     def take(self) -> JobDelivery | None:
@@ -59,9 +62,9 @@ class JobLoan:
             while True:
                 self._unstarted.pop()
                 taken -= 1
-        holdings.reserve.extendleft(reversed(self._jobs))
-        now = monotonic()
-        for _ in range(taken):
+        holdings.reserve.extendleft(reversed(self._jobs[max(taken - 1, 0) :]))
+        if taken:
             holdings.finish(current, DONE)
-            current = holdings.start(now)
+            holdings.finish_unstarted(self._jobs[: taken - 1])
+            current = holdings.start(monotonic())
         self._on_recall(current)

@@ -157,7 +157,7 @@ class ClientWorkQueueMixin:
             lease: Seconds until the jobs of a dead worker are redelivered. A live worker keeps extending its
                 lease, so this does not limit the duration of a job.
             reserve: The maximum number of prefetched jobs. With slow jobs, fewer or none are prefetched. The
-                default is 1,000 next to the server, and grows with the distance up to 5,000.
+                default is 5,000.
             start: Whether a new queue includes the stored messages ("earliest") or only later ones ("new").
             ordered: Run the jobs of each key one at a time, in offset order. The queue then stays ordered,
                 also for workers that do not ask for it.

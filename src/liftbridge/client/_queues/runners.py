@@ -148,7 +148,7 @@ class ThreadJobRunner(JobHandlerRunner):
                 while job is not None:
                     began = monotonic()
                     returned, failure = self._interrupter.call(self._handler, job)
-                    if inspect.iscoroutine(returned):
+                    if type(returned) is CoroutineType:
                         returned.close()
                         # The coroutine never ran, so do not ack the job.
                         self.failure = TypeError(NEEDS_ASYNC)
