@@ -73,6 +73,19 @@ async def test_reader_fills_a_long_link(cluster, kind):
 
 
 @scenario
+async def test_member_with_many_partitions_speeds_up_as_soon_as_their_subscriptions(cluster):
+    await form_with_backlog(cluster, 20 * MIB, partitions=8)
+    cluster.network.link("client", ["s1"], 0.1, 50 * MIB)
+    rates = {}
+    for kind in "all_partitions", "group":
+        async with cluster.client() as client, reading(client, kind) as messages:
+            await anext(messages)
+            rates[kind] = await read(messages, 16 * MIB)
+    world.log(f"bytes per second: {rates}")
+    assert rates["group"] > 0.9 * rates["all_partitions"]
+
+
+@scenario
 async def test_relay_fills_a_long_link_between_servers(cluster):
     await form_quiet(cluster)
     await create("s1")

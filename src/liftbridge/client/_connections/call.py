@@ -220,6 +220,11 @@ class GrpcClientCall:
         """How many bytes the server may send ahead of the reader. It follows the link and the reader."""
         return self._connection.options.stream_window if self._window is None else self._window.size
 
+    def widen_window(self, size: int) -> None:
+        """Let the server send at least `size` bytes ahead. `window_size` does not count them."""
+        if (missing := size - self._connection.options.stream_window) > 0:
+            self._grant_window(missing)
+
     @property
     def is_backlogged(self) -> bool:
         """Whether the reader is so far behind that flow control may hold the server back."""

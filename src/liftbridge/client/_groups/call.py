@@ -15,7 +15,7 @@ import anyio
 from liftbridge.client._connections.call import GrpcClientCall
 from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, RetryBudget, is_temporary
 from liftbridge.client._connections.silence import response_limit
-from liftbridge.client._groups.session import Session, refined
+from liftbridge.client._groups.session import MAX_PARTITIONS_WINDOW, Session, refined
 from liftbridge.client._groups.settings import MemberSettings
 from liftbridge.client._util.background import protected
 from liftbridge.client._util.hooks import report
@@ -143,11 +143,12 @@ class ReconnectingConsumeCall:
 
     def _on_messages(self, call: GrpcClientCall, messages: list[bytes]) -> None:
         session = self._session
-        session.window = call.window_size
+        session.call_window = call.window_size
         for raw in messages:
             session.on_response(raw)
         if not self._is_live:
             self._is_live = True
+            call.widen_window(MAX_PARTITIONS_WINDOW)  # the session's credit bounds what the program holds
             session.due.set()
             options = self._settings.options
             # An older server sends nothing while the program works.

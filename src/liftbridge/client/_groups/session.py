@@ -49,6 +49,7 @@ from liftbridge.util.wakeup import Wakeup
 logger = logging.getLogger("liftbridge.client")
 
 Key = tuple[str, int]
+MAX_PARTITIONS_WINDOW = 8 << 20
 
 _ERROR_TYPES: dict[str, type[RpcError]] = {
     Reason.STREAM_NOT_FOUND: errors.NotFoundError,
@@ -84,7 +85,7 @@ class Session:
         is_plain: Whether the server has no sessions.
         failure: Why the member cannot continue. Once it is set, nothing more is delivered.
         fault: Why the last call or attempt to store has failed, unless positions were stored since.
-        window: How many bytes may wait for the program.
+        call_window: The window of the current call, which grows with the distance.
         answered_at: When the last lease arrived. Unlike the event loop's clock, this suits any thread.
         due: Set when there may be something to send.
     """
@@ -105,7 +106,7 @@ class Session:
         self.missing = 0
         self.deletions_removed = False
         self.uncovered: list[UncoveredPeriod] = []
-        self.window: int = settings.options.stream_window
+        self.call_window: int = settings.options.stream_window
         self.answered_at = 0.0
         self.due = Wakeup()
         self.changed = Wakeup()
@@ -127,6 +128,12 @@ class Session:
         self._credit = 0
         self._last_id = self._committed_id = 0
         inbox.on_request = self._check_due
+
+    @property
+    def window(self) -> int:
+        """How many bytes may wait for the program. Each partition adds as much as a subscription has."""
+        by_partitions = len(self.owned) * self._settings.options.stream_window
+        return max(self.call_window, min(by_partitions, MAX_PARTITIONS_WINDOW))
 
     @property
     def has_lease(self) -> bool:
@@ -253,8 +260,9 @@ class Session:
 
     @property
     def _due_credit(self) -> int:
-        credit = self.window - self._inbox.surplus - self._credit
-        return credit if credit * 4 >= self.window else 0
+        window = self.window
+        credit = window - self._inbox.surplus - self._credit
+        return credit if credit * 4 >= window else 0
 
     def _check_due(self) -> None:
         if self._inbox.is_settled if self.is_plain else self._due_credit:
