@@ -165,6 +165,35 @@ async def test_replaced_member_stores_nothing(cluster):
 
 
 @scenario
+async def test_earlier_call_of_a_session_cannot_undo_the_positions_of_a_later_one(cluster):
+    """A server that thaws finds requests of a call that the client has given up meanwhile."""
+
+    def session_call(server, clock, **session):
+        settings = {"groupId": "g", "consumerId": "m", "streams": ["single"]}
+        return open_call(server, "Consume", open=settings | {"session": session}, clock=clock)
+
+    async def next_of(call, *kinds):
+        while (response := await call.receive()).kind not in kinds:
+            pass
+        return response
+
+    async def store(call, offset):
+        await call.send(positions=[{"stream": "single", "offset": offset}], confirm=True)
+        return (await next_of(call, ConsumeResponse.STORED, ConsumeResponse.RETRYING)).kind
+
+    await form(cluster)
+    await create("s1", "single")
+    async with session_call("s2", 1.0, instance="i") as old:
+        assigned = await next_of(old, ConsumeResponse.ASSIGNED)
+        read = {"stream": "single", "id": assigned.id, "created": assigned.created, "after": -1}
+        await old.send(reads=[read])
+        async with session_call("s1", 2.0, instance="i", resume=True, held=[read]) as new:
+            assert await store(new, 8) == ConsumeResponse.STORED
+            assert await store(old, 3) == ConsumeResponse.RETRYING
+            assert (await rpc("s1", "FetchCursor", stream="single", cursorId="__group:g")).offset == 7
+
+
+@scenario
 async def test_each_position_of_a_batch_has_its_own_result(cluster):
     async def ask(instance, *cursors):
         batch = CursorBatch(cursor_id="__group:g", instance=instance, as_owner=True)

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n liftbridge/proto/positions.proto\x12\x14liftbridge.positions\"`\n\nCursorList\x12\x0f\n\x07problem\x18\x01 \x01(\t\x12\x33\n\x07\x63ursors\x18\x02 \x03(\x0b\x32\".liftbridge.positions.ListedCursor\x12\x0c\n\x04last\x18\x03 \x01(\x0c\"i\n\x0cListedCursor\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x11\n\tcursor_id\x18\x03 \x01(\t\x12\x0e\n\x06offset\x18\x04 \x01(\x03\x12\x13\n\x0bstored_time\x18( \x01(\x03\"G\n\x0c\x42\x61\x63klogQuery\x12\x37\n\tpositions\x18\x02 \x03(\x0b\x32$.liftbridge.positions.ReaderPosition\"R\n\x0eReaderPosition\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x0e\n\x06offset\x18\x04 \x01(\x03\x12\r\n\x05group\x18( \x01(\t\";\n\x08\x42\x61\x63klogs\x12/\n\x08\x62\x61\x63klogs\x18\x02 \x03(\x0b\x32\x1d.liftbridge.positions.Backlog\"U\n\x07\x42\x61\x63klog\x12\x10\n\x08messages\x18\x04 \x01(\x03\x12\x15\n\roldest_offset\x18( \x01(\x03\x12\x13\n\x0boldest_time\x18) \x01(\x03\x12\x0c\n\x04lost\x18* \x01(\x03\"G\n\x0c\x46orgetLosses\x12\x37\n\tpositions\x18\x01 \x03(\x0b\x32$.liftbridge.positions.ReaderPosition\"z\n\x0b\x43ursorBatch\x12\x11\n\tcursor_id\x18\x01 \x01(\t\x12\x34\n\x07\x63ursors\x18\x02 \x03(\x0b\x32#.liftbridge.positions.BatchedCursor\x12\x10\n\x08instance\x18\x03 \x01(\t\x12\x10\n\x08\x61s_owner\x18\x04 \x01(\x08\"Z\n\rBatchedCursor\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x0e\n\x06offset\x18\x03 \x01(\x03\x12\x16\n\x0estream_created\x18\x04 \x01(\t\"D\n\rCursorResults\x12\x33\n\x07results\x18\x01 \x03(\x0b\x32\".liftbridge.positions.CursorResult\"m\n\x0c\x43ursorResult\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x0e\n\x06offset\x18\x03 \x01(\x03\x12\x0c\n\x04\x63ode\x18\x04 \x01(\x05\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x0c\n\x04text\x18\x06 \x01(\t\"A\n\x0cLeaseRequest\x12\x31\n\x07members\x18\x01 \x03(\x0b\x32 .liftbridge.positions.IdleMember\"T\n\nIdleMember\x12\x10\n\x08group_id\x18\x01 \x01(\t\x12\x13\n\x0b\x63onsumer_id\x18\x02 \x01(\t\x12\x10\n\x08instance\x18\x03 \x01(\t\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\"5\n\rLeaseResponse\x12\x0f\n\x07renewed\x18\x01 \x03(\r\x12\x13\n\x0bis_in_doubt\x18\x02 \x01(\x08\x62\x06proto3')
+DESCRIPTOR = _pool.POOL.AddSerializedFile(b'\n liftbridge/proto/positions.proto\x12\x14liftbridge.positions\"`\n\nCursorList\x12\x0f\n\x07problem\x18\x01 \x01(\t\x12\x33\n\x07\x63ursors\x18\x02 \x03(\x0b\x32\".liftbridge.positions.ListedCursor\x12\x0c\n\x04last\x18\x03 \x01(\x0c\"i\n\x0cListedCursor\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x11\n\tcursor_id\x18\x03 \x01(\t\x12\x0e\n\x06offset\x18\x04 \x01(\x03\x12\x13\n\x0bstored_time\x18( \x01(\x03\"G\n\x0c\x42\x61\x63klogQuery\x12\x37\n\tpositions\x18\x02 \x03(\x0b\x32$.liftbridge.positions.ReaderPosition\"R\n\x0eReaderPosition\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x0e\n\x06offset\x18\x04 \x01(\x03\x12\r\n\x05group\x18( \x01(\t\";\n\x08\x42\x61\x63klogs\x12/\n\x08\x62\x61\x63klogs\x18\x02 \x03(\x0b\x32\x1d.liftbridge.positions.Backlog\"U\n\x07\x42\x61\x63klog\x12\x10\n\x08messages\x18\x04 \x01(\x03\x12\x15\n\roldest_offset\x18( \x01(\x03\x12\x13\n\x0boldest_time\x18) \x01(\x03\x12\x0c\n\x04lost\x18* \x01(\x03\"G\n\x0c\x46orgetLosses\x12\x37\n\tpositions\x18\x01 \x03(\x0b\x32$.liftbridge.positions.ReaderPosition\"\x8f\x01\n\x0b\x43ursorBatch\x12\x11\n\tcursor_id\x18\x01 \x01(\t\x12\x34\n\x07\x63ursors\x18\x02 \x03(\x0b\x32#.liftbridge.positions.BatchedCursor\x12\x10\n\x08instance\x18\x03 \x01(\t\x12\x10\n\x08\x61s_owner\x18\x04 \x01(\x08\x12\x13\n\x0b\x63\x61ll_opened\x18\x05 \x01(\x01\"Z\n\rBatchedCursor\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x0e\n\x06offset\x18\x03 \x01(\x03\x12\x16\n\x0estream_created\x18\x04 \x01(\t\"D\n\rCursorResults\x12\x33\n\x07results\x18\x01 \x03(\x0b\x32\".liftbridge.positions.CursorResult\"m\n\x0c\x43ursorResult\x12\x0e\n\x06stream\x18\x01 \x01(\t\x12\x11\n\tpartition\x18\x02 \x01(\x05\x12\x0e\n\x06offset\x18\x03 \x01(\x03\x12\x0c\n\x04\x63ode\x18\x04 \x01(\x05\x12\x0e\n\x06reason\x18\x05 \x01(\t\x12\x0c\n\x04text\x18\x06 \x01(\t\"A\n\x0cLeaseRequest\x12\x31\n\x07members\x18\x01 \x03(\x0b\x32 .liftbridge.positions.IdleMember\"T\n\nIdleMember\x12\x10\n\x08group_id\x18\x01 \x01(\t\x12\x13\n\x0b\x63onsumer_id\x18\x02 \x01(\t\x12\x10\n\x08instance\x18\x03 \x01(\t\x12\r\n\x05\x65poch\x18\x04 \x01(\x04\"5\n\rLeaseResponse\x12\x0f\n\x07renewed\x18\x01 \x03(\r\x12\x13\n\x0bis_in_doubt\x18\x02 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,18 +45,18 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BACKLOG']._serialized_end=566
   _globals['_FORGETLOSSES']._serialized_start=568
   _globals['_FORGETLOSSES']._serialized_end=639
-  _globals['_CURSORBATCH']._serialized_start=641
-  _globals['_CURSORBATCH']._serialized_end=763
-  _globals['_BATCHEDCURSOR']._serialized_start=765
-  _globals['_BATCHEDCURSOR']._serialized_end=855
-  _globals['_CURSORRESULTS']._serialized_start=857
-  _globals['_CURSORRESULTS']._serialized_end=925
-  _globals['_CURSORRESULT']._serialized_start=927
-  _globals['_CURSORRESULT']._serialized_end=1036
-  _globals['_LEASEREQUEST']._serialized_start=1038
-  _globals['_LEASEREQUEST']._serialized_end=1103
-  _globals['_IDLEMEMBER']._serialized_start=1105
-  _globals['_IDLEMEMBER']._serialized_end=1189
-  _globals['_LEASERESPONSE']._serialized_start=1191
-  _globals['_LEASERESPONSE']._serialized_end=1244
+  _globals['_CURSORBATCH']._serialized_start=642
+  _globals['_CURSORBATCH']._serialized_end=785
+  _globals['_BATCHEDCURSOR']._serialized_start=787
+  _globals['_BATCHEDCURSOR']._serialized_end=877
+  _globals['_CURSORRESULTS']._serialized_start=879
+  _globals['_CURSORRESULTS']._serialized_end=947
+  _globals['_CURSORRESULT']._serialized_start=949
+  _globals['_CURSORRESULT']._serialized_end=1058
+  _globals['_LEASEREQUEST']._serialized_start=1060
+  _globals['_LEASEREQUEST']._serialized_end=1125
+  _globals['_IDLEMEMBER']._serialized_start=1127
+  _globals['_IDLEMEMBER']._serialized_end=1211
+  _globals['_LEASERESPONSE']._serialized_start=1213
+  _globals['_LEASERESPONSE']._serialized_end=1266
 # @@protoc_insertion_point(module_scope)

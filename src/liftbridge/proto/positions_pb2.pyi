@@ -73,16 +73,18 @@ class ForgetLosses(_message.Message):
     def __init__(self, positions: _Optional[_Iterable[_Union[ReaderPosition, _Mapping]]] = ...) -> None: ...
 
 class CursorBatch(_message.Message):
-    __slots__ = ("cursor_id", "cursors", "instance", "as_owner")
+    __slots__ = ("cursor_id", "cursors", "instance", "as_owner", "call_opened")
     CURSOR_ID_FIELD_NUMBER: _ClassVar[int]
     CURSORS_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     AS_OWNER_FIELD_NUMBER: _ClassVar[int]
+    CALL_OPENED_FIELD_NUMBER: _ClassVar[int]
     cursor_id: str
     cursors: _containers.RepeatedCompositeFieldContainer[BatchedCursor]
     instance: str
     as_owner: bool
-    def __init__(self, cursor_id: _Optional[str] = ..., cursors: _Optional[_Iterable[_Union[BatchedCursor, _Mapping]]] = ..., instance: _Optional[str] = ..., as_owner: bool = ...) -> None: ...
+    call_opened: float
+    def __init__(self, cursor_id: _Optional[str] = ..., cursors: _Optional[_Iterable[_Union[BatchedCursor, _Mapping]]] = ..., instance: _Optional[str] = ..., as_owner: bool = ..., call_opened: _Optional[float] = ...) -> None: ...
 
 class BatchedCursor(_message.Message):
     __slots__ = ("stream", "partition", "offset", "stream_created")

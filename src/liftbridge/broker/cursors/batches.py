@@ -52,9 +52,12 @@ class CursorBatchRouter:
             return {(cursor.stream, cursor.partition): error.status for cursor in batch.cursors}
 
         def question(numbers: list[int]) -> CursorBatch:
-            cursors = [cursor for number in numbers for cursor in parts[number].values()]
             return CursorBatch(
-                cursor_id=batch.cursor_id, cursors=cursors, instance=batch.instance, as_owner=batch.as_owner
+                cursor_id=batch.cursor_id,
+                cursors=[cursor for number in numbers for cursor in parts[number].values()],
+                instance=batch.instance,
+                as_owner=batch.as_owner,
+                call_opened=batch.call_opened,
             )
 
         responses = await self._requests.ask_leaders(

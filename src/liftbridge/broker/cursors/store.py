@@ -23,6 +23,7 @@ from __future__ import annotations
 import logging
 import time
 import zlib
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from math import inf
@@ -73,6 +74,7 @@ BATCH_BYTES = 64 * 1024
 # The maximum combined size of a stream name and a cursor id. Together they form the cursor's key, which is
 # stored in every message and index entry.
 MAX_KEY_BYTES = 4096
+_MAX_REMEMBERED_SESSIONS = 20_000
 NO_POSITION = -1
 ENABLE_CURSORS_ADVICE = (
     "set cursors.stream.partitions to 1 or more in the configuration of a server, and restart it"
@@ -131,6 +133,7 @@ class CursorStore:
         self._indexes: dict[int, CursorIndex] = {}
         self._locks = WeakValueDictionary[tuple[int, str], trio.Lock]()
         self._instances = _GroupInstanceIndex()
+        self._newest_calls: OrderedDict[int, float] = OrderedDict()
 
     async def set(self, request: api_pb2.SetCursorRequest, metadata: Metadata, *, deadline: bool) -> None:
         """Store a position and wait until it is committed. Raises RpcFailedError.
@@ -158,6 +161,8 @@ class CursorStore:
 
         async def accepted() -> Cursors:
             nonlocal refusals
+            if batch.call_opened:
+                self._check_newest_call(batch)
             if refusals := self._refusals(batch, cursors):
                 await self._refresh_metadata()
                 refusals = self._refusals(batch, cursors)
@@ -335,6 +340,19 @@ class CursorStore:
         except MessageNotStoredError as error:
             raise _not_stored(error) from error
         _raise_first(stored)
+
+    def _check_newest_call(self, batch: CursorBatch) -> None:
+        """Raise UNAVAILABLE if the member has already stored positions through a later call.
+
+        A server that was frozen may still send those of the call that the member has given up.
+        """
+        member = hash((batch.cursor_id, batch.instance))  # a client chooses the size of both
+        if batch.call_opened < self._newest_calls.get(member, -inf):
+            raise rpc_error(Reason.UNAVAILABLE, "the member stores its positions through a newer call")
+        self._newest_calls[member] = batch.call_opened
+        self._newest_calls.move_to_end(member)
+        if len(self._newest_calls) > _MAX_REMEMBERED_SESSIONS:
+            self._newest_calls.popitem(last=False)
 
     def _refusals(self, batch: CursorBatch, cursors: Cursors) -> dict[bytes, Status]:
         """Refuse the positions of deleted streams, of replaced members, and of partitions that have moved.

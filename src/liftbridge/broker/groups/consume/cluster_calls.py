@@ -57,7 +57,10 @@ class LocalHandlers(NamedTuple):
 
 
 class ClusterCalls:
-    """The requests of one member. Its methods raise RpcFailedError."""
+    """The requests of one member. Its methods raise RpcFailedError.
+
+    `opened_at` is the client's clock in the first request, which orders the calls of a session.
+    """
 
     def __init__(
         self,
@@ -67,7 +70,9 @@ class ClusterCalls:
         local: LocalHandlers,
         request: RpcRequest,
         member: Member,
+        opened_at: float,
     ) -> None:
+        self._opened_at = opened_at
         self.controller = controller
         self.request = request
         self.member = member
@@ -111,7 +116,9 @@ class ClusterCalls:
     async def store_positions(self) -> dict[OwnedPartition, RpcFailedError]:
         """Store the positions that have changed, and return the errors. Calls must not overlap."""
         member = self.member
-        batch = CursorBatch(cursor_id=member.cursor_id, instance=member.instance, as_owner=True)
+        batch = CursorBatch(
+            cursor_id=member.cursor_id, instance=member.instance, as_owner=True, call_opened=self._opened_at
+        )
         changed = [
             (owned, owned.position, owned.position.handled)
             for owned in member.owned.values()

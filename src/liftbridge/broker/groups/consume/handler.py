@@ -86,7 +86,7 @@ class ConsumeHandler:
                 raise stopping_error()
             member = _member_of(first.open)
             cluster = ClusterCalls(
-                self._controller, self._requests, self._cursors, self._local, request, member
+                self._controller, self._requests, self._cursors, self._local, request, member, first.clock
             )
             call = (SessionCall if first.open.HasField("session") else ConsumeCall)(
                 first.open, _filter_of(first.open), self._groups, self._leases, self._ticker, cluster

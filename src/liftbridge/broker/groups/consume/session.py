@@ -8,6 +8,7 @@ Invariants:
 - The member leaves its group only when the client closes its side. Otherwise it resumes or expires.
 - The call ends when the client is silent, so the heartbeats of a frozen client stop too.
 - The client's lease never ends later than the member's.
+- The leader of the cursors refuses the positions of a call once it has stored those of a later one.
 
 Tests: tests/client/groups, tests/virtual/test_virtual_handovers.py, tests/virtual/test_virtual_groups.py.
 """
