@@ -91,7 +91,9 @@ class Kafka:
     async def group(self, turn: Turn) -> None:
         async with self._consumer(turn) as consumer:
             while not turn.response:
-                for batch in (await consumer.getmany(timeout_ms=100)).values():
+                # Without a limit, the first batch, which is not timed, could have most of the messages.
+                batches = await consumer.getmany(timeout_ms=100, max_records=1000)
+                for batch in batches.values():
                     turn.add(sum(len(each.value) == turn.size for each in batch))
 
     async def worker(self, turn: Turn) -> None:
