@@ -24,6 +24,8 @@ from liftbridge.cli.common.parsing import argument, integer
 from liftbridge.protocol.client_variables import DEFAULT_SERVER
 
 ClientAction: TypeAlias = "Callable[[argparse.Namespace, lc.Client, CommandOutput], Awaitable[None]]"
+# Above the number of objects for the messages in flight, which the collector would otherwise scan repeatedly.
+_STREAMING_GC_THRESHOLD = 50_000
 
 
 def completes(action: argparse.Action, kind: str) -> None:
@@ -130,6 +132,8 @@ def run(
             if not short:
                 gc.freeze()
                 gc.enable()
+            if streaming:
+                gc.set_threshold(_STREAMING_GC_THRESHOLD)
             await action(options, client, CommandOutput(as_json=options.json))
 
     def start() -> None:

@@ -64,7 +64,7 @@ class FrameWriter:
             end = position + size
             is_complete = end == len(data)
             flags = http2.END_STREAM if last and is_complete else 0
-            self.write(http2.frame(http2.DATA, flags, call_id, bytes(data[position:end])))
+            self.write(http2.frame(http2.DATA, flags, call_id, data[position:end]))
             position = end
             if not unconfirmed.bytes_until_probe:
                 self.uplink.add_probe(self._now())
