@@ -25,6 +25,7 @@ from typing import Any, ClassVar, NamedTuple
 import grpc
 import no_sync
 import yaml
+from output_reader import OutputReader
 from ports import free_port
 from starter import AVAILABLE, Process, Starter
 from waiting import TIMEOUT, until
@@ -276,7 +277,7 @@ class Server:
         self.grpc_port = 0
         self.nats_url = ""
         self.server_id = ""
-        self.lines: list[str] = []
+        self._lines: list[str] = []
         self._stopped: object = None  # the last process whose exit the test expects
         self._served: object = None  # the last process that has begun to serve
         self._up = threading.Event()
@@ -284,8 +285,15 @@ class Server:
         self._channels: list[grpc.Channel] = []
 
     @property
+    def lines(self) -> list[str]:
+        """All lines that the server has printed from its first start until now."""
+        if isinstance(self._reader, OutputReader):
+            self._reader.catch_up()
+        return self._lines
+
+    @property
     def log(self) -> str:
-        """Everything the server has printed since the first start."""
+        """The same as one text."""
         return "".join(self.lines)
 
     @property
@@ -382,7 +390,10 @@ class Server:
                 env=environment,
                 **OWN_GROUP,
             )
-        self._reader = threading.Thread(target=self._read, args=(self.process, up), daemon=True)
+        assert self.process.stdout is not None
+        # The end of the output wakes up `wait_up` too.
+        on_line = functools.partial(self._on_line, self.process, up)
+        self._reader = OutputReader(self.process.stdout, on_line, up.set)
         self._reader.start()
 
     def start(self) -> Server:
@@ -399,20 +410,16 @@ class Server:
             raise AssertionError(f"the server did not start:\n{self.log}")
         return self
 
-    def _read(self, process: subprocess.Popen[str] | Process, up: threading.Event) -> None:
-        assert process.stdout is not None
-        for line in process.stdout:
-            self.lines.append(line)
-            if FAILURE_TEXT in line:
-                self.contained_failures.append(line)
-            if found := SERVING.search(line):
-                self.grpc_port, self.server_id = int(found[2]), found[3]
-                self._served = process
-                up.set()
-            if found := NATS_UP.search(line):
-                self.nats_url = found[1]
-        process.stdout.close()
-        up.set()  # it has exited, so wake up `wait_up`
+    def _on_line(self, process: subprocess.Popen[str] | Process, up: threading.Event, line: str) -> None:
+        self._lines.append(line)
+        if FAILURE_TEXT in line:
+            self.contained_failures.append(line)
+        if found := SERVING.search(line):
+            self.grpc_port, self.server_id = int(found[2]), found[3]
+            self._served = process
+            up.set()
+        if found := NATS_UP.search(line):
+            self.nats_url = found[1]
 
     def wait_log(self, text: str, seconds: float = TIMEOUT) -> None:
         """Wait until the server has printed `text`."""

@@ -8,6 +8,7 @@ import no_sync
 import pytest
 from calls import create, nullable, publish, read_all
 from operating import Operator
+from output_reader import OutputReader
 from waiting import until
 
 # A pipe cannot be synced, so only a call that is skipped succeeds.
@@ -55,3 +56,18 @@ def test_compaction_runs_on_request(server, api):
     assert len(read_all(api, name)) == 3
     Operator(server).clean(name)
     assert [message.value for message in read_all(api, name)] == [b"new", b"last"]
+
+
+def test_lines_are_seen_before_the_thread_has_read_them():
+    lines, (ours, theirs) = [], os.pipe()
+    reader = OutputReader(os.fdopen(ours), lines.append, lambda: lines.append(None))
+    os.write(theirs, b"one\ntw")
+    reader.catch_up()
+    reader.catch_up()
+    assert lines == ["one\n"]
+    reader.start()
+    os.write(theirs, b"o\nend")
+    os.close(theirs)
+    reader.join()
+    reader.catch_up()
+    assert lines == ["one\n", "two\n", "end", None]
