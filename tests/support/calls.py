@@ -18,7 +18,7 @@ import nats
 import pytest
 from nats.aio.msg import Msg
 from waiting import TIMEOUT
-from waiting import until as until  # for the tests that import it from here
+from waiting import until as until  # also for the tests that import it from here
 
 from liftbridge.proto import api_pb2
 
@@ -209,6 +209,15 @@ class NatsClient:
 
         self.call(work())
         return arrived
+
+    def wait_recorded(self, subject: str) -> None:
+        """Wait until a stream listens on a subject, which the ack of a gRPC publish does not prove.
+
+        The stream refuses the probes, so it stores nothing.
+        """
+        acks = self.subscribe(inbox := fresh("inbox."))
+        probe = envelope(api_pb2.Message(ackInbox=inbox, headers={"Nats-TTL": b"invalid"}))
+        until(lambda: self.publish(subject, probe) or not acks.empty())
 
     def close(self) -> None:
         """Close the connection, broken or not, and end the thread."""

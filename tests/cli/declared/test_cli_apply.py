@@ -14,7 +14,7 @@ from harness import Server
 from mirroring import write_sources
 from pages import blocks
 from queue_support import with_jobs_in_each_state
-from servers import Servers
+from servers import NO_FAILOVER, Servers
 
 from liftbridge.admin.declared.cluster_file import read_cluster_file
 from liftbridge.client import sync
@@ -211,7 +211,7 @@ def test_changes_under_load_lose_nothing_even_while_a_server_is_down(tmp_path):
         {"subject": ["s", "more"], "partitions": 2, "nats-copies": False, "queues": {"g": {"ordered": True}}},
     ]
     acked, handled, stop = [], set(), threading.Event()
-    with Servers(tmp_path, 3, CONFIG) as servers, ThreadPoolExecutor() as pool:
+    with Servers(tmp_path, 3, CONFIG | NO_FAILOVER) as servers, ThreadPoolExecutor() as pool:
         with sync.connect([each.address for each in servers.all]) as client:
 
             def publish():

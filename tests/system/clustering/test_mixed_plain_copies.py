@@ -17,7 +17,7 @@ def test_each_message_is_stored_once_whichever_version_publishes_and_leads(tmp_p
     old.environment = released.environment()
     with servers, sync.connect(new.address) as client, NatsClient(servers.nats_url()) as nats:
         client.create_stream("orders", replication_factor=3, nats_plain=True)
-        arrived, expected = nats.subscribe("orders"), []
+        arrived, expected, copies = nats.subscribe("orders"), [], []
         for leader in new, old, new:
             Operator(new).ElectLeaders(stream="orders", leader=leader.server_id)
             until(lambda leader=leader: servers.leader_of("orders") is leader)
@@ -25,7 +25,7 @@ def test_each_message_is_stored_once_whichever_version_publishes_and_leads(tmp_p
                 values = [b"%d" % (len(expected) + number) for number in range(3)]
                 publish_many(publisher.api(), "orders", values)
                 expected += values
-        copies = [arrived.get(timeout=TIMEOUT) for _ in expected]
+                copies += [arrived.get(timeout=TIMEOUT) for _ in values]  # before the leader changes
         assert sorted(each.data for each in copies) == sorted(expected)
 
         # A current server has sent this copy while the released one was the leader.

@@ -19,7 +19,7 @@ from batch_calls import BY_KEY, batch, publish_batch, results
 from calls import NatsClient, create, read_all
 from operating import Operator
 from rounds import soak
-from servers import Servers, described, messages, until
+from servers import NO_FAILOVER, Servers, described, messages, until
 
 from liftbridge.client import AckPolicy, LiftbridgeError, sync
 from liftbridge.proto import api_pb2
@@ -208,7 +208,9 @@ def start(servers, environment):
 @pytest.mark.parametrize(("stage", "how"), soak(REPRESENTATIVE, COMBINATIONS))
 def test_rollback_loses_no_acked_message(tmp_path, stage, how):
     old = released.environment()
-    servers = Servers(tmp_path, 3, {"cursors.stream.partitions": 1, "clustering.min.insync.replicas": 2})
+    # A failover to the released version would drop the copies that are owed.
+    config = {"cursors.stream.partitions": 1, "clustering.min.insync.replicas": 2} | NO_FAILOVER
+    servers = Servers(tmp_path, 3, config)
     for server in servers.all:
         server.environment = old
     upgraded = servers.all[:2] if stage == "midway" else servers.all

@@ -187,6 +187,7 @@ def test_plain_nats_messages(api, nats):
     nats.publish(name, b"plain", b"")
     nats.publish(name, b"with reply", reply=inbox)
     nats.publish(name, b"with headers", headers={"Some": "header"})
+    follow(api, name, 4)  # or else the next message could overtake them
     publish(api, name, b"last", ackInbox=inbox, correlationId="last")
     messages = history(api, name)
     assert values(messages) == [b"plain", b"", b"with reply", b"with headers", b"last"]

@@ -35,6 +35,7 @@ from conformance_calls import (
     paused,
     publish,
     publish_async,
+    publish_to_subject,
     refused,
     set_readonly,
     streams,
@@ -148,7 +149,7 @@ def test_partitions(api, nats):
         nats.publish(subject, b"%d" % number)
     nats.publish(f"{name}.3", b"nowhere")
     for number in range(3):
-        # The ack comes behind all that was published by NATS before.
+        follow(api, name, 1, partition=number)  # or else the next message could overtake it
         ack = publish(api, name, b"by gRPC", partition=number)
         assert (ack.msgSubject, ack.partitionSubject) == (f"{name}.{number}" if number else name, name)
         assert values(history(api, name, number)) == [b"%d" % number, b"by gRPC"]
@@ -226,7 +227,7 @@ def test_resume_by_publish(api, nats, how):
     with refused(EXPIRED):
         request = api_pb2.PublishToSubjectRequest(subject=name, value=b"lost too")
         api.PublishToSubject(request, timeout=NOTHING_SECONDS)
-    publish(api, create(api))  # its ack shows that NATS has handled the server's earlier messages
+    publish_to_subject(api, create(api))  # its ack shows that NATS has handled the server's earlier messages
     assert paused(api, name) == [True]
 
     if how == "Publish":

@@ -206,6 +206,7 @@ if __name__ == "__main__":
     os.chdir(sys.argv[1])
     os.environ["XDG_CONFIG_HOME"] = sys.argv[1]
     os.environ["LIFTBRIDGE_BUSY_POLLING"] = "false"  # four servers share this machine with other tests
+    os.environ["LIFTBRIDGE_CLUSTERING_SESSION_TIMEOUT"] = "15s"  # so a server may stall for seconds
     try:
         main()
     finally:

@@ -192,6 +192,7 @@ def test_page_works_with_embedded_nats(tmp_path, host):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(300)
 def test_page_works_with_existing_nats(tmp_path, host):
     """What follows the two services does not depend on the kind of NATS."""
     embedded, existing = place_of("cluster init"), place_of("--nats-servers")

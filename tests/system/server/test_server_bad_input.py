@@ -166,7 +166,9 @@ def test_an_ack_inbox_cannot_inject_nats_commands(server, api, nats, inbox):
     # The good message's ack comes behind whatever the bad one's inbox has caused.
     while observer.wait(len(observer.received) + 1)[-1][0] != good.encode():
         pass
-    seen = [subject for subject, _ in observer.received if not subject.startswith(b"liftbridge-")]
+    # The copies of the streams of earlier tests may still arrive.
+    unrelated = re.compile(rb"liftbridge-.*|(?!%s$)s\d+(\.\d+)?" % stream.encode())
+    seen = [subject for subject, _ in observer.received if not unrelated.fullmatch(subject)]
     assert seen == [stream.encode()] * 2 + [good.encode()]
     observer.close()
     assert [message.value for message in read_all(api, stream)] == [b"1", b"2"]

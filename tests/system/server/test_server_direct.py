@@ -227,6 +227,7 @@ def test_copies_are_sent_again_after_a_lost_connection_and_streams_store_them_on
                 assert receive() == b"00001"
             proxies.reset("server", "nats")
             proxies.heal_all()
+            server.wait_nats(times=2)  # the connection that receives may return after the one that copies
             until(lambda: not server.metric("copies_unconfirmed"))
             nats.publish("s", b"end")
             assert values_of(read(other.api(), "s", 12)) == [*numbered(11), b"end"]

@@ -9,7 +9,20 @@ import grpc
 import nats
 import nats.js.errors
 import pytest
-from calls import TIMEOUT, create, drain, fresh, nullable, publish, read_all, refused, subscribe, take, until
+from calls import (
+    TIMEOUT,
+    NatsClient,
+    create,
+    drain,
+    fresh,
+    nullable,
+    publish,
+    read_all,
+    refused,
+    subscribe,
+    take,
+    until,
+)
 from harness import Server
 
 import liftbridge.client as lc
@@ -270,9 +283,12 @@ def test_jetstream_publishers_can_expect_the_last_sequence_of_a_subject(server, 
     assert with_nats(server, send) == [1, wrong + "1", 2, wrong + "2", wrong + "2", unsupported]
 
 
-def test_another_stream_on_the_subject_stores_every_message_of_an_append(api):
+def test_another_stream_on_the_subject_stores_every_message_of_an_append(server, api):
     name = create(api, keyed=ON)
-    append(api, name, b"k", b"0")
+    with NatsClient(server.nats_url) as listener:
+        copies = listener.subscribe(name)
+        append(api, name, b"k", b"0")
+        copies.get(timeout=TIMEOUT)  # or else the other stream could get this copy too
     other = create(api, subject=name)
     append(api, name, b"k", b"1", b"2", after=0)
     until(lambda: len(read_all(api, other)) == 2)

@@ -144,10 +144,8 @@ def test_copies_can_be_turned_off_and_on(server, nats):
         done = run_command("stream", "edit", stream, edit, "--server", server.address)
         assert done.status == 0, done
         publish(api, stream, edit.encode())
-    seen = [
-        api_pb2.Message.FromString(arrived.get(timeout=TIMEOUT).data[8:]).value.decode() for _ in range(2)
-    ]
-    assert seen == edits[1::2]
+        if edit != "--no-nats-copies":  # the next edit would drop a copy that is still owed
+            assert api_pb2.Message.FromString(arrived.get(timeout=TIMEOUT).data[8:]).value == edit.encode()
     assert [each.value.decode() for each in read_all(api, stream)] == edits
 
 

@@ -204,7 +204,8 @@ def test_setting_changes_without_losing_messages(servers, client, nats):
         wait_applied(servers, client)
         for server in servers.all:
             publish(server.api(), s, b"x")
-    assert sorted(each.data == b"x" for each in received(arrived, 6)) == [False] * 4 + [True] * 2
+        # A copy has the form that the stream has when it is sent, so it must arrive before the next change.
+        assert [each.data == b"x" for each in received(arrived, 2)] == ["nats_plain" in change] * 2
     assert len(stored(servers, nats, s)) == 6
 
 

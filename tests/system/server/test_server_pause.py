@@ -137,9 +137,11 @@ def test_paused_partition_gets_no_messages_from_nats(server, api):
         client.publish(stream, b"lost")
         with refused(grpc.StatusCode.DEADLINE_EXCEEDED):
             api.PublishToSubject(api_pb2.PublishToSubjectRequest(subject=stream, value=b"lost"), timeout=0.2)
-        publish(api, create(api))  # its ack shows that NATS has handled the server's earlier messages
+        # This ack shows that NATS has handled the server's earlier messages.
+        api.PublishToSubject(api_pb2.PublishToSubjectRequest(subject=create(api)), timeout=TIMEOUT)
         assert paused(api, stream) == [True]
         publish(api, stream, b"after")
+        client.wait_recorded(stream)
         client.publish(stream, b"plain")
         until(lambda: partition_metadata(api, stream).newestOffset == 2)
     assert values(read_all(api, stream)) == [b"before", b"after", b"plain"]

@@ -91,7 +91,9 @@ def test_bad_job_is_stored_once_and_comes_back_for_its_group_only(api):
             b"0",
             b"3",
         ]
-        assert len(read_all(api, everything)) == 1
+        # It also gets late copies from earlier tests.
+        (copy,) = until(lambda: [each for each in read_all(api, everything) if each.value == b"bad"])
+        assert copy.subject == f"{word}.>"
         api.DeleteStream(api_pb2.DeleteStreamRequest(name=everything), timeout=TIMEOUT)
         worker.settle(done=[0])
         assert worker.lost == [0]  # it is dead, so this is no confirmation

@@ -6,7 +6,7 @@ import threading
 from contextlib import contextmanager
 
 import pytest
-from calls import NatsClient, create, fresh, publish, publish_by_nats, read_all, until
+from calls import NatsClient, create, fresh, publish, publish_by_nats, read, read_all, until
 from harness import TIMEOUT, Nats, Server
 from ports import free_port
 
@@ -105,6 +105,7 @@ def test_messages_of_the_direct_path_are_stored_once_and_reach_a_stream_that_add
     client.cluster.edit_stream(other, add_subjects=f"{s}.a")
     for value in values[20:]:
         publish(api, s, value)
+    read(api, other, 20)  # the copies follow the acks, so the last message of `stored` could overtake them
     assert [value for _, value in stored(server, s)] == values
     assert [value for _, value in stored(server, other)] == values[20:]
 
@@ -174,6 +175,7 @@ def test_edit_applies_when_it_returns_and_to_a_paused_stream(server, client, nat
     client.cluster.edit_stream(s, add_subjects=[f"{s}.c"])
     send(nats, [f"{s}.b", f"{s}.c"])
     client.publish(s, b"end")
+    nats.wait_recorded(f"{s}.c")
     send(nats, [f"{s}.c"])
     assert stored(server, s) == [(f"{s}.b", b"1"), (f"{s}.c", b"0")]
     assert client.stream(s).subjects == (s, f"{s}.b", f"{s}.c")

@@ -418,6 +418,7 @@ def test_subscriber_gets_every_field_of_a_message(server, api):
     root = api.FetchMetadata(api_pb2.FetchMetadataRequest(streams=[stream])).streamMetadata[0].subject[:-2]
     with NatsClient(server.nats_url) as nats:
         nats.publish(f"{root}.b.1", b"plain", reply="answer.me")
+    read(api, stream, 1, partition=1)  # or else the next message could overtake it
     ack = publish(
         api, stream, b"v", partition=1, key=b"k", headers={"h": b"\xff"}, correlationId="c", ackInbox="i"
     )
