@@ -1,6 +1,7 @@
 """One server and one console for the tests that only need names of their own."""
 
 import pytest
+from browser import chromium, missing
 from console_support import CONFIG, opened, password_entry
 from waiting import TIMEOUT
 
@@ -13,6 +14,15 @@ def console_constants(monkeypatch):
     monkeypatch.setattr(messages, "READ_TIMEOUT", TIMEOUT)
     monkeypatch.setattr(events, "SEARCH_TIMEOUT", TIMEOUT)
     monkeypatch.setattr(login, "with_password", lambda name, *_: (password_entry(name), ""))
+
+
+@pytest.fixture(scope="module")
+def window():
+    """One browser window for all tests of a file, which are skipped without one."""
+    if reason := missing():
+        pytest.skip(reason)
+    with chromium() as browser:
+        yield browser.new_context(reduced_motion="reduce")
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ import json
 import re
 
 import pytest
-from browser import NARROW, WIDE, Tab, chromium, missing
+from browser import NARROW, WIDE, Tab
 from calls import TIMEOUT, create, nullable, publish, read_all, until
 from console_support import PASSWORD, started, wait_for_cluster
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
@@ -38,15 +38,6 @@ PAGES = {
     "events": "Stream shop-orders was created",
     "cluster": "controller",
 }
-
-
-@pytest.fixture(scope="module")
-def window():
-    """One browser window for all tests, which are skipped without one."""
-    if reason := missing():
-        pytest.skip(reason)
-    with chromium() as browser:
-        yield browser.new_context(reduced_motion="reduce")
 
 
 @pytest.fixture(scope="module")

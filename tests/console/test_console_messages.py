@@ -4,11 +4,14 @@ import base64
 from itertools import chain
 
 import pytest
+import trio
 from calls import TIMEOUT, create
 from google.protobuf import descriptor_pb2
 
 from liftbridge.client import Message
-from liftbridge.console.message_model import MessageFilter, bytes_document
+from liftbridge.console import messages
+from liftbridge.console.message_model import MessageFilter, MessagePosition, bytes_document
+from liftbridge.console.responses import ApiError
 from liftbridge.proto import api_pb2
 
 pytestmark = pytest.mark.quick
@@ -110,6 +113,20 @@ def test_an_empty_stream_has_no_messages(console, stubs):
     for start, back in (("latest", 1), ("earliest", 0), ("5", 0), ("1h ago", 1)):
         page = console.get("messages", stream="empty", start=start, back=back)
         assert (page["messages"], page["behind"], page["problems"]) == ([], None, [])
+
+
+async def test_silent_partition_does_not_hide_the_others(autojump_clock, monkeypatch):
+    async def read(client, query, number, part):
+        if number == 1:
+            await trio.sleep_forever()
+        part.found, part.complete = [(MessagePosition(1, number, 0), {"partition": number})], True
+
+    monkeypatch.setattr(messages, "_read", read)
+    page = await messages.browse(None, messages.MessageQuery("orders", [0, 1]))
+    assert (page["messages"], page["late"]) == ([{"partition": 0}], 1)
+    assert [each["partition"] for each in page["problems"]] == [1]
+    with pytest.raises(ApiError, match="1 partition did not answer"):
+        await messages.browse(None, messages.MessageQuery("orders", [1]))
 
 
 def test_a_paused_partition_is_named_and_stays_paused(console, stubs):

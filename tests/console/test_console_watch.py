@@ -11,14 +11,22 @@ from console_support import server_status as server
 
 from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.admin.health import HealthFinding
-from liftbridge.client import ClusterStatus, Metadata, PartitionInfo, Problem, StreamInfo
+from liftbridge.client import (
+    ClusterStatus,
+    Metadata,
+    PartitionContents,
+    PartitionInfo,
+    Problem,
+    StreamDescription,
+    StreamInfo,
+)
 from liftbridge.client.values import EventTimestamps
 from liftbridge.console import poller as watching
 from liftbridge.console.changes import ClusterChangeLog
 from liftbridge.console.history import POINTS, KeyedTimeSeries, TimeSeries
 from liftbridge.console.overview import health_document, overview_document, servers_of
 from liftbridge.console.poller import INTERVAL, MAX_INTERVAL, SLOW_POLL_MARGIN, ClusterPoller
-from liftbridge.console.snapshot import ClusterSnapshot, summary_of
+from liftbridge.console.snapshot import ClusterSnapshot, summary_of, with_last_known
 from liftbridge.console.streams import row_document
 
 NEVER = EventTimestamps(0, 0)
@@ -124,6 +132,30 @@ def test_rates_that_nobody_may_know_are_not_called_zero():
         ClusterPoller(ConnectionTarget((), None, 1.0)), replace(snapshot, streams={"orders": row}), ()
     )
     assert shown["totals"]["in"] is None
+
+
+def test_counts_of_a_silent_leader_are_kept_and_marked():
+    stored = PartitionContents(0, 100, 99, stream_id="id", size_bytes=5000)
+    before = replace(
+        seen("ab"), described={"orders": StreamDescription("orders", None, {0: stored, 1: stored})}
+    )
+    silent = PartitionContents(problem=Problem("silent", "its leader b does not answer"))
+    paused = replace(stored, size_bytes=None)
+    now = {"orders": StreamDescription("orders", None, {0: paused, 1: silent})}
+    described, outdated = with_last_known(now, before.metadata, before)
+    row = summary_of(before.metadata.streams["orders"], described["orders"], {})
+    assert (row.messages, row.size, row.problem, outdated) == (200, 10_000, silent.problem, {"orders": {1}})
+
+    successor = replace(before.metadata.streams["orders"], creation_timestamp=2)
+    assert with_last_known(now, Metadata({}, {"orders": successor}), before) == (now, {})
+
+
+def test_total_says_how_many_streams_it_lacks():
+    snapshot = seen("a")
+    unknown = summary_of(snapshot.metadata.streams["orders"], None, {})
+    snapshot = replace(snapshot, streams={"orders": unknown, "small": replace(unknown, messages=6)})
+    totals = overview_document(ClusterPoller(ConnectionTarget((), None, 1.0)), snapshot, ())["totals"]
+    assert (totals["messages"], totals["messages_uncounted"]) == (6, 1)
 
 
 def test_a_server_that_does_not_answer_is_not_shown_as_up():

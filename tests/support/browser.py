@@ -68,7 +68,7 @@ class Tab:
         self.page = context.new_page()
         self._url = url
         self._faults: list[str] = []
-        self._tolerated: list[int] = []
+        self._tolerated: list[str] = []
         self._starts = itertools.count()
         self.page.set_default_timeout(_TIMEOUT_MS)
         self.page.on("console", self._check_log)
@@ -139,10 +139,14 @@ class Tab:
 
     def tolerate(self, status: int) -> None:
         """Accept responses with this status for the rest of the test. Chromium logs each as an error."""
-        self._tolerated.append(status)
+        self._tolerated.append(f"responded with a status of {status}")
+
+    def tolerate_outage(self) -> None:
+        """Accept requests that get no response for the rest of the test."""
+        self._tolerated.append("net::ERR_")
 
     def _check_log(self, entry: Any) -> None:
-        tolerated = any(f"responded with a status of {status}" in entry.text for status in self._tolerated)
+        tolerated = any(text in entry.text for text in self._tolerated)
         if entry.type in ("error", "warning") and not tolerated:
             self._faults.append(entry.text)
 

@@ -45,6 +45,13 @@ def running(config: str, port: int, servers: Sequence[Server], directory: Path) 
         )
         config = config.replace(f"10.0.0.{number}:9292", server.address)
     assert "10.0.0." not in config
+    with started(config, port, directory):
+        yield address
+
+
+@contextlib.contextmanager
+def started(config: str, port: int, directory: Path) -> Iterator[None]:
+    """Run nginx or HAProxy with a configuration that listens on this port."""
     directory.mkdir(parents=True, exist_ok=True)
     file, log = directory / "proxy.conf", directory / "proxy.log"
     if config.startswith("events"):
@@ -66,6 +73,6 @@ def running(config: str, port: int, servers: Sequence[Server], directory: Path) 
 
         try:
             until(listens)
-            yield address
+            yield
         finally:
             process.kill()

@@ -50,6 +50,8 @@ class ConnectionTarget:
     token: str | Path | None = field(default=None, repr=False)
     """The token, or a token file that is reloaded when it changes."""
     has_certificate: bool = False
+    context: str | None = None
+    """The name of the saved context that the settings are based on."""
 
     @property
     def has_credentials(self) -> bool:
@@ -196,6 +198,7 @@ def resolve_target(
         chosen.timeout or default_timeout,
         token,
         bool(tls and certificate),
+        name or None,
     )
 
 

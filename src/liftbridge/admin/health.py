@@ -125,6 +125,7 @@ def _down_servers(status: ClusterStatus) -> Iterator[HealthFinding]:
             detail,
             "Restart it, or check its log. If it is gone for good, remove it:",
             CommandLine("cluster remove", (server,)),
+            partitions=_partition_keys(each for each in status.troubled if server in _out_of_sync(each)),
             server=server,
             summary=f"{listed(down)} {'is' if len(down) == 1 else 'are'} down",
             pending=1,

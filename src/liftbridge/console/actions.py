@@ -8,6 +8,7 @@ dialog also shows what the change would do, the action only makes a plan, and th
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,6 +19,7 @@ from liftbridge.admin.publishing import republish
 from liftbridge.admin.reading.subscriptions import resume_partitions
 from liftbridge.admin.streams import removal
 from liftbridge.admin.streams.contents import fetch_contents, partitions_of, sum_messages
+from liftbridge.admin.streams.creation import describe_raised_values
 from liftbridge.admin.streams.erasure import erase_key
 from liftbridge.admin.values import after_offset, subject_list
 from liftbridge.console import queue_actions as queues
@@ -83,15 +85,21 @@ def _setting_flags(given: ActionArguments) -> Flags:
 
 async def _create(client: lc.Client, given: ActionArguments) -> Document:
     name = given.text("name")
+    replicas = given.integer("replicas", 0, -1)
+    settings = _settings(given)
     await client.create_stream(
         name,
         _subjects(given),
         partitions=given.integer("partitions", 1, 1),
-        replication_factor=given.integer("replicas", 0, -1),
+        replication_factor=replicas,
         group=given.text("group", ""),
-        **_settings(given),
+        **settings,
     )
-    return {"done": f"Stream {name} records {', '.join(_subjects(given))}"}
+    done = f"Stream {name} records {', '.join(_subjects(given))}"
+    with suppress(lc.LiftbridgeError):  # the stream exists now, even if the login may not describe it
+        done += f", with {counted(len((await client.stream(name)).partitions[0].replicas), 'replica')}"
+    note = await describe_raised_values(client, name, replicas, settings.get("min_isr"))
+    return {"done": done, "warnings": [note]} if note else {"done": done}
 
 
 async def _plan_deletion(client: lc.Client, given: ActionArguments) -> ActionPlan:
@@ -235,7 +243,7 @@ async def _erase_key(client: lc.Client, given: ActionArguments) -> Document:
 def _publish_command(given: ActionArguments) -> CommandLine:
     key = given.text("key", "")
     partition = given.integer("partition", -1, -1)
-    headers = [("--header", f"{name}={value}") for name, value in given.texts("headers").items()]
+    headers = [("--header", f"{name}={value.decode()}") for name, value in given.headers("headers").items()]
     if after := given.text("after", ""):
         words = given.text("stream"), given.text("key"), given.text("value", "")
         return CommandLine("append", words, (("--after", after), *headers))
@@ -254,7 +262,7 @@ async def _publish(client: lc.Client, given: ActionArguments) -> Document:
     key = given.text("key", "")
     partition = given.integer("partition", -1, -1)
     value = given.text("value", "").encode()
-    headers = {name: text.encode() for name, text in given.texts("headers").items()}
+    headers = given.headers("headers")
     if after := given.text("after", ""):
         try:
             ack = await client.append(
@@ -344,22 +352,23 @@ def _reset_command(given: ActionArguments) -> CommandLine:
 async def _plan_reset(client: lc.Client, given: ActionArguments) -> ActionPlan:
     group = given.text("group")
     to = given.position("to")
-    changed = await client.cluster.reset_group(
+    planned = await client.cluster.reset_group(
         group,
         "latest" if isinstance(to, str) and to != "earliest" else to,
         stream=given.text("stream", ""),
         dry_run=True,
     )
+    changed = [each for each in planned if each.before != each.after]
     positions = [
         {"stream": each.stream, "partition": each.partition, "before": each.before, "after": each.after}
         for each in changed[:_MAX_PLAN_ROWS]
     ]
-    uncovered = uncovered_documents(period for each in changed for period in each.uncovered)
+    uncovered = uncovered_documents(period for each in planned for period in each.uncovered)
     document: Document = {"count": len(changed), "positions": positions, "uncovered": uncovered}
 
     async def reset() -> Document:
         # A target such as "latest" may mean other offsets by now, so the group is reset to the shown ones.
-        offsets = {(each.stream, each.partition): each.after + 1 for each in changed}
+        offsets = {(each.stream, each.partition): each.after + 1 for each in planned}
         await client.cluster.reset_group(group, offsets)
         return {"done": f"Group {group} continues at its new positions", **document}
 

@@ -42,7 +42,7 @@ from liftbridge.console.groups import ConsumerGroupCache
 from liftbridge.console.guard import AccessControlMiddleware, cookie_values
 from liftbridge.console.message_model import MessageFilter, message_document, parse_position
 from liftbridge.console.messages import MAX_PARTITIONS, MessageQuery, browse, read_message
-from liftbridge.console.overview import health_document, overview_document, servers_of
+from liftbridge.console.overview import health_document, overview_document, servers_of, staleness
 from liftbridge.console.plans import ShownPlans
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.queues import MAX_DEAD_JOBS, WorkQueueCache, dead_jobs_document
@@ -79,7 +79,7 @@ class ConsoleSettings:
     """The settings of the console's web application.
 
     Attributes:
-        connection: the flags that select the cluster, appended to the displayed command lines.
+        connection: returns the flags with which the displayed command lines reach the cluster at an address.
         host_names: accepted host names, in addition to `localhost` and IP addresses.
         login: the password authenticator, or None if there is no password login.
         token: the secret that the console's URL contains, or empty if it needs none.
@@ -88,7 +88,7 @@ class ConsoleSettings:
     """
 
     allow_changes: bool = False
-    connection: tuple[str, ...] = ()
+    connection: Callable[[str], Sequence[str]] | None = None
     host_names: Sequence[str] = ()
     login: logins.PasswordAuthenticator | None = None
     user_header: str = ""
@@ -149,6 +149,12 @@ class ApiHandlers:
         self._queues = queues
         self._plans = ShownPlans()
         self._oldest = OldestMessageTimeCache(poller)
+
+    @property
+    def _connection(self) -> Sequence[str]:
+        """The flags that take a command to a server that answers."""
+        flags = self._settings.connection
+        return () if flags is None else flags(self._poller.address)
 
     def routes(self) -> list[BaseRoute]:
         return [
@@ -225,12 +231,12 @@ class ApiHandlers:
     async def health(self, request: Request) -> Response:
         """Return the cluster's health, for the indicator on every page."""
         await self._poller.latest(partial=True)
-        return json_response(health_document(self._poller, self._settings.connection))
+        return json_response(health_document(self._poller, self._connection))
 
     async def overview(self, request: Request) -> Response:
         snapshot = await self._poller.latest(partial=True)
         notes = await self._queues.notes()
-        return json_response(overview_document(self._poller, snapshot, self._settings.connection, notes))
+        return json_response(overview_document(self._poller, snapshot, self._connection, notes))
 
     async def streams(self, request: Request) -> Response:
         snapshot = await self._poller.latest()
@@ -240,10 +246,11 @@ class ApiHandlers:
             order=text_param(request, "order", "name"),
             down=int_param(request, "down", 0, maximum=1) == 1,
             internal=int_param(request, "internal", 0, maximum=1) == 1,
+            troubled=int_param(request, "troubled", 0, maximum=1) == 1,
             **_page_range(request),
         )
         await self._oldest.add(snapshot, found["rows"])
-        return json_response(found)
+        return json_response(found | staleness(self._poller, snapshot))
 
     async def stream(self, request: Request) -> Response:
         """Return one stream with a page of its partitions."""
@@ -253,6 +260,8 @@ class ApiHandlers:
             await self._poller.refresh()  # the stream may have been created since the last poll
             snapshot = await self._poller.latest()
         row = snapshot.streams.get(name)
+        if row is None and (fault := self._poller.late) is not None:
+            raise ApiError(503, f"{fault.title}, so stream {name!r} cannot be looked up", fault.advice)
         if row is None:
             raise ApiError(404, f"there is no stream {name!r}", "It may have been deleted.")
         shown = row_document(row) | {"created": row.created / 1e6}
@@ -269,6 +278,7 @@ class ApiHandlers:
                 ),
                 "traffic": self._poller.streams.document(name),
                 "servers": [server["id"] for server in servers_of(snapshot)],
+                **staleness(self._poller, snapshot),
             }
         )
 
@@ -295,12 +305,13 @@ class ApiHandlers:
         )
 
     async def _search_of(self, request: Request, count: int, maximum: int) -> MessageQuery:
-        stream, partitions = await self._partitions_of(request)
+        info, partitions = await self._partitions_of(request)
         after = text_param(request, "behind", "")
         start = text_param(request, "start", "latest")
         return MessageQuery(
-            stream,
+            info.name,
             partitions,
+            leaderless={each.id for each in info.partitions.values() if not (each.leader or each.paused)},
             backward=int_param(request, "back", 0, maximum=1) == 1,
             start=_start_of(start),
             after=parse_position(after) if after else None,
@@ -308,16 +319,16 @@ class ApiHandlers:
             filter=_filter_of(request),
         )
 
-    async def _partitions_of(self, request: Request) -> tuple[str, list[int]]:
+    async def _partitions_of(self, request: Request) -> tuple[lc.StreamInfo, list[int]]:
         """Return the requested stream and partition, or else all partitions that can match the filter."""
         name = text_param(request, "stream")
         info = await self._poller.client.stream(name)
         if not text_param(request, "partition", ""):
-            return name, info.partitions_with(_filter_of(request).in_server().get("keys", ()))
+            return info, info.partitions_with(_filter_of(request).in_server().get("keys", ()))
         number = int_param(request, "partition")
         if number not in info.partitions:
             raise ApiError(404, f"stream {name!r} has no partition {number}")
-        return name, [number]
+        return info, [number]
 
     async def message(self, request: Request) -> Response:
         """Return the untruncated message at an offset, or the next message if that one was removed."""
@@ -337,11 +348,11 @@ class ApiHandlers:
         return json_response(await self._live.news(name, lambda: self._feed_of(request)))
 
     async def _feed_of(self, request: Request) -> LiveMessageFeed:
-        stream, partitions = await self._partitions_of(request)
+        info, partitions = await self._partitions_of(request)
         if len(partitions) > MAX_PARTITIONS:
             text = f"{len(partitions):,} partitions are too many to follow; the limit is {MAX_PARTITIONS}"
             raise ApiError(400, text, "Choose one partition.")
-        return LiveMessageFeed(self._poller.client, stream, partitions, _filter_of(request))
+        return LiveMessageFeed(self._poller.client, info.name, partitions, _filter_of(request))
 
     async def types(self, request: Request) -> Response:
         """Return the message types in a Protobuf descriptor set."""
@@ -402,7 +413,7 @@ class ApiHandlers:
     async def preview(self, request: Request) -> Response:
         """Return an action's equivalent command line, and its plan if it has one."""
         action, given = await _action_of(request)
-        found: dict[str, Any] = {"command": action.command(given).line(self._settings.connection)}
+        found: dict[str, Any] = {"command": action.command(given).line(self._connection)}
         if action.plan is not None:
             plan = await action.plan(self._poller.client, given)
             found["plan"] = plan.document
@@ -432,6 +443,7 @@ class ApiHandlers:
         self._queues.invalidate()
         if action.refreshes:
             await self._poller.refresh()
+        warnings += cast("list[str]", done.get("warnings", []))
         return json_response({**done, "warnings": warnings} if warnings else done)
 
 

@@ -7,7 +7,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, TypeVar
 
-from liftbridge.admin.values import duration, purge_limit, size, start_position
+from liftbridge.admin.values import duration, message_headers, purge_limit, size, start_position
 from liftbridge.client import StartPosition, Timestamp
 from liftbridge.console.responses import ApiError, parse_int
 from liftbridge.protocol.stream_settings import SETTINGS, StreamSettingSpec
@@ -70,6 +70,23 @@ class ActionArguments:
         if not isinstance(values, dict) or not all(isinstance(value, str) for value in values.values()):
             raise ApiError(400, f"{_label(name)} is not an object of strings")
         return dict(values)
+
+    def headers(self, name: str) -> dict[str, bytes]:
+        """Return the headers of a message, given as an object or as pairs, which can repeat a name."""
+        given = self.values.get(name) or []
+        pairs = list(map(list, given.items())) if isinstance(given, dict) else given
+        if not isinstance(pairs, list) or not all(
+            isinstance(each, list) and len(each) == 2 for each in pairs
+        ):
+            raise ApiError(400, f"{_label(name)} is not a list of pairs")
+        rows = [ActionArguments({"header": header, "value": value}) for header, value in pairs]
+        try:
+            found = message_headers((row.text("header", ""), row.text("value", "").encode()) for row in rows)
+        except ValueError as error:
+            raise ApiError(400, str(error)) from None
+        if wrong := [header for header in found if "=" in header]:
+            raise ApiError(400, f"the header name {wrong[0][:60]!r} contains =", "Give its value separately.")
+        return found
 
     def position(self, name: str) -> StartPosition:
         """Return a stream position, written as on the command line."""

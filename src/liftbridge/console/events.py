@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 import anyio
@@ -12,6 +13,7 @@ from liftbridge import client as lc
 from liftbridge.admin.reading.activity import OPS
 from liftbridge.client import Message
 from liftbridge.console.changes import ClusterChangeEvent
+from liftbridge.console.search import SearchText
 from liftbridge.console.wording import counted, sentence_start
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, RESERVED_NAMES
 from liftbridge.proto import api_pb2
@@ -45,13 +47,13 @@ async def events_document(
         search: words that must all occur in an event. Internal streams match only if a word contains `__`.
         before: the activity stream offset at which the previous page ended, or None for the first page.
     """
-    words = search.lower().split()
+    matches = partial(_matches, SearchText(search), "__" in search)
     stored: list[dict[str, object]] = []
     missing = ""
     oldest: int | None = None
     if kind != "servers":
         try:
-            stored, oldest = await _stored_events(client, KINDS.get(kind), words, before, count)
+            stored, oldest = await _stored_events(client, KINDS.get(kind), matches, before, count)
         except lc.NotFoundError:
             missing = "The server keeps no activity stream: set activity.stream.enabled in its configuration."
         except lc.PermissionDeniedError as error:
@@ -63,7 +65,7 @@ async def events_document(
         seen = (
             _change_document(change) for change in changes if oldest_time <= change.time * 1000 < newest_time
         )
-        found += [each for each in seen if _matches(each, words)]
+        found += [each for each in seen if matches(each)]
     found.sort(key=lambda each: each["time"], reverse=True)  # type: ignore[arg-type, return-value]
     return {"events": found, "before": oldest, "missing": missing or None}
 
@@ -77,7 +79,11 @@ async def _time_at(client: lc.Client, offset: int) -> float:
 
 
 async def _stored_events(
-    client: lc.Client, ops: frozenset[str] | None, words: list[str], before: int | None, count: int
+    client: lc.Client,
+    ops: frozenset[str] | None,
+    matches: Callable[[dict[str, object]], bool],
+    before: int | None,
+    count: int,
 ) -> tuple[list[dict[str, object]], int | None]:
     """Read a page of the activity stream. Also return the next page's `before` offset, or None at the end."""
     found: list[dict[str, object]] = []
@@ -94,7 +100,7 @@ async def _stored_events(
                 if event is None or message.value in seen or (ops is not None and event["kind"] not in ops):
                     continue
                 seen.add(message.value)
-                if _matches(event, words):
+                if matches(event):
                     found.append(event)
                     if len(found) == count:
                         return found, reached
@@ -102,11 +108,10 @@ async def _stored_events(
     return found, reached
 
 
-def _matches(event: dict[str, object], words: Collection[str]) -> bool:
-    if event["stream"] in RESERVED_NAMES and not any("__" in word for word in words):
+def _matches(search: SearchText, with_internal: bool, event: dict[str, object]) -> bool:
+    if event["stream"] in RESERVED_NAMES and not with_internal:
         return False
-    text = f"{event['text']}\n{event['kind']}".lower()
-    return all(word in text for word in words)
+    return search.words_occur_in(str(event["text"]), str(event["kind"]))
 
 
 def _change_document(change: ClusterChangeEvent) -> dict[str, object]:

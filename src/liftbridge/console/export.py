@@ -24,7 +24,7 @@ from liftbridge import client as lc
 from liftbridge.admin.reading.time_order import Batches
 from liftbridge.console.export_formats import ExportFormat
 from liftbridge.console.message_model import MessagePosition
-from liftbridge.console.messages import MessageQuery
+from liftbridge.console.messages import NO_LEADER, MessageQuery
 from liftbridge.console.responses import to_api_error
 from liftbridge.console.tail import ACCESS_CHECK_INTERVAL, send_lines
 from liftbridge.util.concurrency import visit_all
@@ -79,7 +79,9 @@ class ExportResponse:
                     return error
 
             sources = {}
-            numbers = self._query.partitions
+            numbers = [each for each in self._query.partitions if each not in self._query.leaderless]
+            left_out = sorted({*self._query.partitions} - {*numbers})
+            self._problems += [{"partition": number, "text": NO_LEADER} for number in left_out]
             for number, opened in zip(numbers, await visit_all(subscribe, numbers), strict=True):
                 if isinstance(opened, lc.LiftbridgeError):
                     self._add_problem(number, opened)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
 from liftbridge.admin.health import HealthFinding, findings_of
@@ -9,6 +10,7 @@ from liftbridge.client import Metadata
 from liftbridge.console.snapshot import ClusterSnapshot
 from liftbridge.console.wording import counted
 from liftbridge.protocol.conditions import StatusCondition
+from liftbridge.protocol.names import RESERVED_NAMES
 
 LEVELS = ("bad", "warn", "note")
 _MAX_NAMED_PARTITIONS = 20
@@ -47,9 +49,19 @@ def finding_document(finding: HealthFinding, connection: Sequence[str]) -> dict[
         "command": None if finding.command is None else finding.command.line(connection),
         "since": finding.since * 1000,
         "partitions": [{"stream": stream, "partition": number} for stream, number in partitions],
+        "streams": _stream_documents(finding.partitions),
         "server": finding.server or None,
         "queues": [{"stream": stream, "group": group} for stream, group in finding.queues],
     }
+
+
+def _stream_documents(partitions: Iterable[tuple[str, int]]) -> list[dict[str, object]]:
+    """Group partitions by stream, so that one large stream hides no other. Internal streams come last."""
+    numbers: dict[str, list[int]] = defaultdict(list)
+    for stream, number in partitions:
+        numbers[stream].append(number)
+    names = sorted(numbers, key=lambda name: (name in RESERVED_NAMES, name))[:_MAX_NAMED_PARTITIONS]
+    return [{"name": name, "partitions": numbers[name]} for name in names]
 
 
 def _of_metadata(metadata: Metadata) -> Iterator[HealthFinding]:

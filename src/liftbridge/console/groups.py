@@ -10,6 +10,7 @@ from liftbridge.console.cache import CachedValue
 from liftbridge.console.history import KeyedTimeSeries
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import ApiError
+from liftbridge.console.search import SearchText
 
 
 class ConsumerGroupCache:
@@ -22,7 +23,8 @@ class ConsumerGroupCache:
 
     async def _fetch(self) -> ConsumerGroups:
         found = await self._poller.client.cluster.groups()
-        self._lags.add(time.time(), {name: {"lag": float(each.lag)} for name, each in found.groups.items()})
+        lags = {name: None if _unknown_ends(each) else each.lag for name, each in found.groups.items()}
+        self._lags.add(time.time(), {name: {"lag": lag} for name, lag in lags.items()})
         return found
 
     def invalidate(self) -> None:
@@ -32,12 +34,8 @@ class ConsumerGroupCache:
     async def list_document(self, search: str, first: int, count: int) -> dict[str, object]:
         """Return a page of the group list, sorted by descending lag."""
         found = await self._groups.get()
-        words = search.lower().split()
-        rows = [
-            group
-            for group in found.groups.values()
-            if all(word in "\n".join((group.id, *streams_of(group))).lower() for word in words)
-        ]
+        text = SearchText(search)
+        rows = [group for group in found.groups.values() if text.words_occur_in(group.id, *streams_of(group))]
         rows.sort(key=lambda group: (-group.lag, group.id))
         return {
             "found": len(rows),
@@ -98,8 +96,13 @@ def _row(group: ConsumerGroup) -> dict[str, object]:
         "lag_seconds": group.lag_seconds,
         "commit_time": _milliseconds(group.commit_time),
         "lost": group.lost,
-        "unknown": sum(position.lag is None for position in group.positions),
+        "unknown": _unknown_ends(group),
     }
+
+
+def _unknown_ends(group: ConsumerGroup) -> int:
+    """Count the partitions that the group's lag lacks, because their leaders do not answer."""
+    return sum(position.end is None for position in group.positions)
 
 
 def _milliseconds(time_ns: int | None) -> int | None:

@@ -11,6 +11,7 @@ from typing import TypedDict
 
 from liftbridge.client import Message
 from liftbridge.console.responses import ApiError
+from liftbridge.console.search import SearchText
 from liftbridge.protocol.coverage import UncoveredPeriod, describe_uncovered
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.names import ADDED_HEADERS
@@ -68,7 +69,7 @@ class MessageFilter:
     """A message search, all of whose given parts must match. An invalid exact subject raises ApiError.
 
     Attributes:
-        text: a substring of the value, ignoring ASCII case.
+        text: a substring of the value, as `search.py` compares them.
         key: a substring of the key.
         subject: a substring of the subject, or a NATS pattern if it contains `*` or `>`.
         header: `NAME`, or `NAME=TEXT` for a header whose value contains the text.
@@ -89,6 +90,10 @@ class MessageFilter:
     def _is_pattern(self) -> bool:
         return ("*" in self.subject or ">" in self.subject) and not _subject_error(self.subject)
 
+    @cached_property
+    def _text(self) -> SearchText:
+        return SearchText(self.text)
+
     def in_server(self) -> ServerFilterArguments:
         """Return the part of the filter that servers apply. `matches` checks the rest."""
         found = ServerFilterArguments()
@@ -103,7 +108,7 @@ class MessageFilter:
 
     def matches(self, message: Message) -> bool:
         """Return whether a message that has passed the server's filter also matches the local filters."""
-        if self.text and self.text.encode().lower() not in message.value.lower():
+        if self.text and not self._text.occurs_in(message.value):
             return False
         if self.exact:
             return True

@@ -8,12 +8,13 @@ A filter may have to scan many messages. After a few seconds the page returns wh
 scan got. Servers apply the filters that they support, and report their position even while nothing matches.
 
 Invariants: a page is returned in bounded time, and long messages in it are truncated. Reading changes
-nothing, so a paused partition is skipped and reported instead of being resumed.
+nothing, so a paused partition is skipped and reported instead of being resumed. So is a partition that has no
+leader or does not answer, which must not hide the messages of the others.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
 
@@ -29,12 +30,14 @@ from liftbridge.console.message_model import (
     uncovered_documents,
 )
 from liftbridge.console.responses import ApiError, to_api_error
+from liftbridge.console.wording import counted
 from liftbridge.util.concurrency import visit_all
 
 READ_TIMEOUT = 4.0
 MAX_CONCURRENT_READS = 64  # each receives up to a window of messages, even for a short page
 MAX_PARTITIONS = 500
 """The maximum number of partitions that one query may read."""
+NO_LEADER = "no server leads it, so its messages cannot be read now"
 
 
 @dataclass(frozen=True)
@@ -45,6 +48,7 @@ class MessageQuery:
         backward: return newer messages first.
         after: the position of the last message of the previous page. It overrides `start`.
         count: the page size.
+        leaderless: the partitions that are not asked, because the client would wait for a leader.
     """
 
     stream: str
@@ -54,6 +58,7 @@ class MessageQuery:
     after: MessagePosition | None = None
     count: int = 50
     filter: MessageFilter = field(default_factory=MessageFilter)
+    leaderless: Collection[int] = ()
 
     def __post_init__(self) -> None:
         if self.backward and self.start == "latest_per_key":
@@ -132,13 +137,32 @@ async def browse(client: lc.Client, query: MessageQuery) -> dict[str, object]:
         await visit_all(
             lambda number: _read(client, query, number, parts[number]), parts, MAX_CONCURRENT_READS
         )
-    page = _merged(query, parts)
+    late = _give_up_on_silent(parts.values())
+    page = _merged(query, parts) | {"late": late}
     readable = [number for number, part in parts.items() if not part.problem]
     return page | {"uncovered": await query.uncovered(client, readable)}
 
 
+def _give_up_on_silent(parts: Collection[_PartitionScanState]) -> int:
+    """Report and count the partitions that have not answered at all. Raises ApiError if none has."""
+    silent = [part for part in parts if part.last is None and not part.complete]
+    if len(silent) == len(parts) > 0:
+        raise ApiError(
+            504,
+            f"{counted(len(silent), 'partition')} did not answer in time",
+            "Check the overview, or try again.",
+        )
+    for part in silent:
+        part.problem = "it did not answer in time, so its messages are left out"
+        part.complete = True
+    return len(silent)
+
+
 async def _read(client: lc.Client, query: MessageQuery, number: int, part: _PartitionScanState) -> None:
     if (start := query.start_in(number)) is None:
+        return
+    if number in query.leaderless:
+        part.problem, part.complete = NO_LEADER, True
         return
     try:
         async with query.subscription(client, number, start) as subscription:
@@ -180,21 +204,14 @@ def _merged(query: MessageQuery, parts: dict[int, _PartitionScanState]) -> dict[
     problems = {number: part.problem for number, part in parts.items() if part.problem}
     if problems and len(problems) == len(parts) == 1:
         raise ApiError(409, *problems.values())
-    open_ends = [part.last for part in parts.values() if not part.complete]
+    open_ends = [part.last for part in parts.values() if part.last is not None and not part.complete]
     found = (each for part in parts.values() for each in part.found)
     every = sorted(found, key=itemgetter(0), reverse=query.backward)
     document: dict[str, object] = {
         "scanned": sum(part.scanned for part in parts.values()),
         "problems": [{"partition": number, "text": text} for number, text in sorted(problems.items())],
     }
-    if None in open_ends:
-        # A partition has not responded at all, so it is unknown which message comes first.
-        late = sum(part.last is None and not part.complete for part in parts.values())
-        raise ApiError(
-            504, f"{late} of {len(parts)} partitions did not answer in time", "Choose one partition."
-        )
-    known = [each for each in open_ends if each is not None]
-    horizon = (max(known) if query.backward else min(known)) if known else None
+    horizon = (max if query.backward else min)(open_ends, default=None)
     if query.start == "latest_per_key" and horizon is not None and not query.is_in_range(horizon):
         text = "the stream has too many keys to search further"
         raise ApiError(504, text, "Filter by key or subject, choose one partition, or export the matches.")

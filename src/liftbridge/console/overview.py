@@ -44,6 +44,14 @@ def health_document(
     }
 
 
+def staleness(poller: ClusterPoller, snapshot: ClusterSnapshot) -> dict[str, object]:
+    """Return the field that tells a page why and since when its snapshot has not been refreshed."""
+    fault = poller.late
+    if fault is None:
+        return {}
+    return {"stale": {"message": fault.title, "advice": fault.advice, "time": snapshot.time * 1000}}
+
+
 def overview_document(
     poller: ClusterPoller,
     snapshot: ClusterSnapshot,
@@ -59,6 +67,7 @@ def overview_document(
     )
     return {
         **health_document(poller, connection, notes),
+        **staleness(poller, snapshot),
         "partial": snapshot.partial,
         "missing": list(snapshot.missing),
         "totals": {"servers": len(servers), **_totals(snapshot)},
@@ -69,7 +78,7 @@ def overview_document(
 
 
 def _totals(snapshot: ClusterSnapshot) -> dict[str, object]:
-    """Return totals over all non-internal streams, with None for unknown values."""
+    """Return totals over all non-internal streams, and for each the number of streams that it lacks."""
     if snapshot.partial:
         return dict.fromkeys(("streams", "partitions", "messages", "size", "in", "out"))
     rows = snapshot.users_streams
@@ -82,6 +91,8 @@ def _totals(snapshot: ClusterSnapshot) -> dict[str, object]:
     ):
         known = [value for value in values if value is not None]
         sums[name] = None if rows and not known else sum(known)
+        sums[f"{name}_uncounted"] = len(values) - len(known)
+    sums["outdated"] = sum(row.outdated for row in rows)
     sums["messages_exact"] = all(row.messages_exact for row in rows if row.messages is not None)
     return {"streams": len(rows), "partitions": sum(row.partitions for row in rows), **sums}
 

@@ -62,6 +62,8 @@ class ClusterPoller:
 
     def __init__(self, target: ConnectionTarget) -> None:
         self.target = target
+        self.address = next(iter(target.servers), "")
+        """The address that answered the last poll."""
         self.snapshot: ClusterSnapshot | None = None
         self.findings: tuple[HealthFinding, ...] = ()
         self.fault: PollFailure | None = None
@@ -201,6 +203,7 @@ class ClusterPoller:
             self.fault = None
         before = self.snapshot
         self.snapshot = snapshot
+        self.address = snapshot.address or self.address
         found = shown_findings(snapshot)
         keys = {each.key for each in found}
         self._since = {key: since for key, since in self._since.items() if key in keys}

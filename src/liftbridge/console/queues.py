@@ -17,6 +17,7 @@ from liftbridge.console.message_model import PREVIEW_BYTES, message_document
 from liftbridge.console.messages import READ_TIMEOUT
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import ApiError, milliseconds, to_api_error
+from liftbridge.console.search import SearchText
 from liftbridge.console.wording import counted
 from liftbridge.protocol.names import DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 
@@ -70,8 +71,8 @@ class WorkQueueCache:
     async def list_document(self, search: str, first: int, count: int) -> dict[str, object]:
         """Return a page of the queue list, sorted by descending number of waiting jobs."""
         found = await self._queues.get()
-        words = search.lower().split()
-        rows = [queue for name, queue in found.items() if all(w in "\n".join(name).lower() for w in words)]
+        text = SearchText(search)
+        rows = [queue for name, queue in found.items() if text.words_occur_in(*name)]
         rows.sort(key=lambda queue: -queue.waiting)
         return {"found": len(rows), "all": len(found), "rows": [_row(each) for each in rows[first:][:count]]}
 

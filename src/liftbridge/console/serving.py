@@ -15,7 +15,7 @@ import socket
 import ssl
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -51,8 +51,8 @@ class ConsoleOptions:
     host_names: tuple[str, ...] = ()
     certificate: Path | None = None
     key: Path | None = None
-    connection: tuple[str, ...] = ()
-    """The flags that select the cluster, appended to the displayed command lines."""
+    connection: Callable[[str], Sequence[str]] | None = None
+    """Returns the flags with which the displayed command lines reach the cluster at an address."""
     trusts_local_users: bool = False
     """Whether every user of this machine may use the console's credentials."""
     token: str = field(default="", repr=False)

@@ -2,13 +2,16 @@
 
 The original Go server reports less information, and an authorization policy may deny some calls. Unavailable
 values are None, and `missing` gives the reasons.
+
+Invariant: a count does not fall because a leader is silent, since that would look like a loss. Such a
+partition keeps the contents that were last reported, and is marked as outdated.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import anyio
@@ -35,7 +38,7 @@ UNKNOWN_CONTENTS = PartitionContents()
 
 @dataclass(frozen=True, slots=True)
 class StreamSummary:
-    """One stream's row in the stream list. A total is None if some leader could not be queried."""
+    """One stream's row in the stream list. A total is None if some leader has never reported."""
 
     name: str
     subject: str
@@ -69,6 +72,8 @@ class StreamSummary:
     mirror_lag: int | None = None
     messages_exact: bool = True
     """False if `messages` is an upper bound."""
+    outdated: int = 0
+    """The number of partitions whose contents are from an earlier poll."""
 
     @property
     def known_rate_in(self) -> float | None:
@@ -95,6 +100,10 @@ class ClusterSnapshot:
     """The bytes stored on each server, assuming that each replica is as large as its leader's log."""
     partial: bool = False
     """Whether the snapshot covers only the servers, and not yet the streams."""
+    outdated: Mapping[str, Collection[int]] = field(default_factory=dict)
+    """For each stream, the partitions whose contents are from an earlier poll."""
+    address: str = ""
+    """The address that has answered, or empty if the connection has closed since."""
 
     @property
     def users_streams(self) -> list[StreamSummary]:
@@ -150,13 +159,59 @@ async def take_snapshot(client: lc.Client, before: ClusterSnapshot | None) -> Cl
         rates = dict(_averages(described))
     else:
         rates = dict(_rates_since(described, before, max(now - before.time, 0.001)))
+    outdated: dict[str, Collection[int]] = {}
+    if before is not None:
+        described, outdated = with_last_known(described, metadata, before)
     streams = {
-        name: summary_of(info, described.get(name), rates) for name, info in sorted(metadata.streams.items())
+        name: summary_of(info, described.get(name), rates, len(outdated.get(name, ())))
+        for name, info in sorted(metadata.streams.items())
     }
     took = time.perf_counter() - begun
     disks = _disks(metadata, described)
     status = answers.get("status")
-    return ClusterSnapshot(now, took, status, metadata, described, streams, rates, tuple(missing), disks)
+    connection = client._router.connection_if_open()
+    address = "" if connection is None else connection.address
+    return ClusterSnapshot(
+        now,
+        took,
+        status,
+        metadata,
+        described,
+        streams,
+        rates,
+        tuple(missing),
+        disks,
+        outdated=outdated,
+        address=address,
+    )
+
+
+def with_last_known(
+    described: Mapping[str, StreamDescription], metadata: Metadata, before: ClusterSnapshot
+) -> tuple[dict[str, StreamDescription], dict[str, Collection[int]]]:
+    """Fill in from `before` what no leader has reported. Also return the partitions that are outdated."""
+    completed = dict(described)
+    outdated: dict[str, Collection[int]] = {}
+    for name, then in before.described.items():
+        info, old_info = metadata.streams.get(name), before.metadata.streams.get(name)
+        if info is None or old_info is None or info.creation_timestamp != old_info.creation_timestamp:
+            continue
+        now = described.get(name) or StreamDescription(name)
+        kept, silent = {}, set()
+        for number, old in then.partitions.items():
+            new = now.partitions.get(number, UNKNOWN_CONTENTS)
+            if new.next_offset < 0 <= old.next_offset:
+                kept[number] = replace(old, problem=new.problem, messages_out=None, mirror_lag=None)
+                silent.add(number)
+            elif new.size_bytes is None and new.stored == old.stored:  # a paused partition's log is closed
+                kept[number] = replace(new, size_bytes=old.size_bytes)
+        if kept:
+            completed[name] = StreamDescription(
+                name, now.settings or then.settings, {**now.partitions, **kept}
+            )
+        if silent:
+            outdated[name] = silent
+    return completed, outdated
 
 
 def _disks(metadata: Metadata, described: Mapping[str, StreamDescription]) -> dict[str, int]:
@@ -187,15 +242,19 @@ def _rates_since(
         then = before.described.get(name)
         if then is None:
             continue
+        outdated = before.outdated.get(name, ())  # their growth has taken longer than `elapsed`
         for number, partition in stream.partitions.items():
             old = then.partitions.get(number, UNKNOWN_CONTENTS)
-            same = old.next_offset >= 0 and old.stream_id == partition.stream_id
+            same = old.next_offset >= 0 and old.stream_id == partition.stream_id and number not in outdated
             if same and partition.next_offset > old.next_offset:
                 yield (name, number), (partition.next_offset - old.next_offset) / elapsed
 
 
 def summary_of(
-    info: StreamInfo, described: StreamDescription | None, rates: Mapping[tuple[str, int], float]
+    info: StreamInfo,
+    described: StreamDescription | None,
+    rates: Mapping[tuple[str, int], float],
+    outdated: int = 0,
 ) -> StreamSummary:
     """Summarise a stream's partitions in one row."""
     partitions = list(info.partitions.values())
@@ -228,6 +287,7 @@ def summary_of(
         readonly=sum(partition.readonly for partition in partitions),
         problem=next(iter(failing), None) or next(filter(None, problems), None),
         settings=None if described is None else described.settings,
+        outdated=outdated,
         mirror=info.mirror,
         mirror_lag=_sum(each.mirror_lag for each in contents),
     )

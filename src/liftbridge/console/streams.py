@@ -15,6 +15,7 @@ from liftbridge.client import PartitionInfo, StreamDescription, StreamPublisher,
 from liftbridge.console.arguments import choices_of, setting_flag
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import ApiError, milliseconds
+from liftbridge.console.search import SearchText
 from liftbridge.console.snapshot import ClusterSnapshot, StreamSummary, problem_of
 from liftbridge.protocol.stream_settings import FORM, SETTINGS, StreamSettingSpec
 from liftbridge.util.formatting import duration_text
@@ -49,6 +50,7 @@ def row_document(row: StreamSummary) -> dict[str, object]:
         "messages": row.messages,
         "messages_exact": row.messages_exact,
         "size": row.size,
+        "outdated": row.outdated,
         "in": row.known_rate_in,
         "out": row.rate_out,
         "newest": milliseconds(row.newest),
@@ -66,21 +68,31 @@ def row_document(row: StreamSummary) -> dict[str, object]:
 
 
 def list_document(
-    snapshot: ClusterSnapshot, *, search: str, order: str, down: bool, internal: bool, first: int, count: int
+    snapshot: ClusterSnapshot,
+    *,
+    search: str,
+    order: str,
+    down: bool,
+    internal: bool,
+    troubled: bool,
+    first: int,
+    count: int,
 ) -> dict[str, Any]:
     """Return a page of the stream list.
 
     Every word of `search` must occur in a stream's name or subject, ignoring case. `order` is one of
     `ORDERS`, `down` sorts in descending order, and `internal` includes the server's internal streams.
+    `troubled` leaves out the streams that are available and in sync.
     """
     if order not in _ORDERS:
         raise ApiError(400, f"streams cannot be sorted by {order[:40]!r}; choose one of {', '.join(ORDERS)}")
-    words = search.lower().split()
+    text = SearchText(search)
     found = [
         row
         for row in snapshot.streams.values()
         if (internal or not row.internal)
-        and all(word in f"{row.name}\n{row.subject}".lower() for word in words)
+        and (not troubled or row.lagging or row.problem)
+        and text.words_occur_in(row.name, row.subject)
     ]
     if order != "name" or down:
         found.sort(key=_ORDERS[order], reverse=down)
@@ -119,7 +131,7 @@ class OldestMessageTimeCache:
                 if stale and partitions > MAX_PARTITIONS_PER_REQUEST:
                     break
                 stale.append(name)
-        if stale and self._poller.fault is None:
+        if stale and self._poller.late is None:
             await self._ask(stale)
         for row in rows:
             row["oldest"] = milliseconds(self._times.get(str(row["name"]), (0, None))[1])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import logging
 import os
+from functools import partial
 from pathlib import Path
 
 from liftbridge.cli.common.output import CommandOutput, note
@@ -12,7 +13,7 @@ from liftbridge.cli.common.parsing import CommandParser
 from liftbridge.cli.common.session import add_connection, completes, run_local, target
 
 # Connection options that are repeated in the command lines that the console displays.
-_CONNECTION_OPTIONS = ("context", "tls_ca", "tls_cert", "tls_key", "token_file")
+_CONNECTION_OPTIONS = ("tls_ca", "tls_cert", "tls_key", "token_file")
 
 
 def parser() -> argparse.ArgumentParser:
@@ -76,6 +77,7 @@ def _run(options: argparse.Namespace) -> int:
         logging.basicConfig(format="%(levelname)s  %(name)s: %(message)s")
         # Under `liftbridge dev` (--listen-fd), the parent process already reports the server's state.
         logging.getLogger("liftbridge.console").setLevel("INFO" if options.listen_fd is None else "ERROR")
+        cluster = target(options, os.environ)
         chosen = serving.ConsoleOptions(
             listen=options.listen,
             descriptor=options.listen_fd,
@@ -85,7 +87,7 @@ def _run(options: argparse.Namespace) -> int:
             host_names=tuple(options.host_name),
             certificate=options.https_cert,
             key=options.https_key,
-            connection=connection_flags(options),
+            connection=partial(connection_flags, options, cluster.context),
             trusts_local_users=options.trust_local_users,
             token="" if options.listen_fd is None else os.environ.get(CONSOLE_TOKEN_VARIABLE, ""),
         )
@@ -98,17 +100,18 @@ def _run(options: argparse.Namespace) -> int:
             if not options.allow_changes:
                 note("the console is read-only; --allow-changes lets it change the cluster")
 
-        serving.serve(target(options, os.environ), chosen, started)
+        serving.serve(cluster, chosen, started)
 
     return run_local(options, serve, endless=True)
 
 
-def connection_flags(options: argparse.Namespace) -> tuple[str, ...]:
+def connection_flags(options: argparse.Namespace, context: str | None, address: str) -> tuple[str, ...]:
     """Return the connection flags to include in the example commands that the web console displays.
 
-    If several servers were given, only the first is included.
+    `address` is that of a server that answers. The context is always named, because `--server` would
+    otherwise turn off the current one.
     """
-    words = [word for server in (options.server or ())[:1] for word in ("--server", server)]
+    words = ["--server", address, *(("--context", context) if context else ())]
     for name in _CONNECTION_OPTIONS:
         if getattr(options, name) is not None:
             words += [f"--{name.replace('_', '-')}", getattr(options, name)]

@@ -26,6 +26,7 @@ from liftbridge.admin.streams.contents import (
     state_of,
     sum_messages,
 )
+from liftbridge.admin.streams.creation import describe_raised_values
 from liftbridge.admin.values import subject_list
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
@@ -189,29 +190,9 @@ async def _create(options: argparse.Namespace, client: lc.Client, output: Comman
         | more_subjects(subjects)
         | ({"created": created} if options.if_not_exists else {}),
     )
-    if created and (raised := await _raised_values(options, client)):
-        output.note(
-            f"stream {plain(options.name)} has {' and '.join(raised)}, because of its durability "
-            "`replicated`; to accept fewer copies, create the stream with `--durability standard`"
-        )
-
-
-async def _raised_values(options: argparse.Namespace, client: lc.Client) -> list[str]:
-    """Describe what a new stream has more of than its flags ask for.
-
-    The server cannot warn of this, because clients also send a replication factor of 1 as their default.
-    """
-    raised = []
-    with suppress(lc.LiftbridgeError):  # the stream exists now, even if the login may not describe it
-        if options.replication_factor == 1:
-            replicas = len((await client.stream(options.name)).partitions[0].replicas)
-            if replicas > options.replication_factor:
-                raised.append(f"{replicas} replicas instead of {options.replication_factor}")
-        if options.min_isr == 1:
-            found = (await client.cluster.streams([options.name])).get(options.name)
-            if found is not None and found.settings is not None and (found.settings.min_isr or 1) > 1:
-                raised.append(f"a minimum ISR of {found.settings.min_isr} instead of 1")
-    return raised
+    asked = options.replication_factor, options.min_isr
+    if created and (raised := await describe_raised_values(client, options.name, *asked)):
+        output.note(raised)
 
 
 async def _list(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:

@@ -27,12 +27,12 @@ export function PublishAgain({ stream, message, session, onClose }) {
   const given = { name: stream, partition: message.partition, offset: message.offset, to, no_ttl: noTtl };
   const expires = message.headers.some(({ name }) => name.toLowerCase() === "nats-ttl");
   const shown = ack && ack.partition >= 0 && link("message", { stream: ack.stream, partition: ack.partition, offset: ack.offset });
+  const result = ack && html`<p class="ack" role="status">${ack.done}.${" "}${shown && html`<a href=${shown} onClick=${onClose}>Show it</a>`}</p>`;
   return html`<${Change} title=${`Publish message ${whole(message.offset)} again`} action="publish-again" given=${given} stay
-    session=${session} button=${ack ? "Publish once more" : "Publish"} onClose=${onClose} onDone=${setAck}
+    session=${session} button="Publish" result=${result} onClose=${onClose} onDone=${setAck}
     plan=${(plan) => html`<${Plan} plan=${plan} noTtl=${noTtl} />`}>
     <${Field} label="To stream"><${Input} value=${to} onValue=${setTo} placeholder=${stream} /></${Field}>
     ${expires && html`<label class="check"><input type="checkbox" checked=${noTtl}
       onChange=${(event) => setNoTtl(event.target.checked)} />Without its time to live</label>`}
-    ${ack && html`<p class="ack" role="status">${ack.done}.${" "}${shown && html`<a href=${shown} onClick=${onClose}>Show it</a>`}</p>`}
   </${Change}>`;
 }

@@ -5,6 +5,9 @@ import { query } from "./route.js";
 const HEADERS = { "x-liftbridge-console": "1", "x-liftbridge-token": token() };
 // The request timeout in seconds. Without one, a request could hang forever after a laptop sleeps or a proxy dies.
 const TIMEOUT_SECONDS = 40;
+// Data counts as stale once its refresh has taken this many seconds.
+const OVERDUE_SECONDS = 8;
+const OVERDUE = { message: `No answer for ${OVERDUE_SECONDS} seconds`, advice: "The console or the cluster may be busy or down." };
 
 // Move the token from the URL, where it would be shared with every link, to the storage of this site and port.
 function token() {
@@ -18,8 +21,10 @@ function token() {
 }
 
 export class ApiError extends Error {
-  constructor(status, text, advice) {
+  // `final` says that the thing does not exist or may not be seen, as opposed to a failure to find out.
+  constructor(status, text, advice, final = false) {
     super(text);
+    this.final = final;
     this.status = status;
     this.advice = advice;
   }
@@ -66,7 +71,7 @@ function refusal(url, response, found) {
     return new ApiError(response.status, `A proxy has answered instead of the console, with ${response.status}.`, advice);
   }
   if (response.status === 401 && !url.endsWith("login")) onLoggedOut(found.error);
-  return new ApiError(response.status, found.error, found.advice);
+  return new ApiError(response.status, found.error, found.advice, [403, 404].includes(response.status));
 }
 
 function parsed(text) {
@@ -107,7 +112,8 @@ export function post(url, body = {}, signal) {
 }
 
 // Fetch a URL, and poll it every `every` milliseconds while the page is visible. When the URL changes, the old data
-// stays until the new data arrives, to avoid flicker.
+// stays until the new data arrives, to avoid flicker. Data that cannot be refreshed stays too, and `stale` then says
+// why and from what time it is. After a final refusal, such as that of a deleted stream, no data is left.
 export function useData(url, { every = 0 } = {}) {
   const [state, setState] = useState({ data: null, error: null, url: null });
   const refetch = useRef(() => {});
@@ -121,16 +127,18 @@ export function useData(url, { every = 0 } = {}) {
       if (asking) return;
       asking = true;
       let wait = every;
+      const overdue = setTimeout(() => setState((old) => ({ ...old, overdue: true })), OVERDUE_SECONDS * 1000);
       try {
         const data = await get(url, control.signal);
-        setState({ data, error: null, url });
+        setState({ data, error: null, url, time: Date.now() });
         // A partial snapshot has only the servers, and the streams follow shortly.
         wait = every && (data.partial ? 500 : Math.max(every, data.interval || 0));
       } catch (error) {
         if (control.signal.aborted) return;
-        setState((old) => ({ data: old.url === url ? old.data : null, error, url }));
+        setState((old) => ({ data: old.url === url && !error.final ? old.data : null, error, url, time: old.time }));
         wait = every && Math.max(every, 3000);
       } finally {
+        clearTimeout(overdue);
         asking = false;
       }
       if (wait && !document.hidden) timer = setTimeout(ask, wait);
@@ -146,5 +154,8 @@ export function useData(url, { every = 0 } = {}) {
     };
   }, [url, every]);
   const reload = useCallback(() => refetch.current(), []);
-  return { ...state, fresh: state.url === url, reload };
+  const failure = state.error || (state.overdue && OVERDUE);
+  const time = state.data?.stale?.time ?? state.time;
+  const stale = state.data && (failure ? { message: failure.message, advice: failure.advice, time } : state.data.stale);
+  return { ...state, stale, fresh: state.url === url, reload };
 }

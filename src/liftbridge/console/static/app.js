@@ -60,9 +60,11 @@ function Theme() {
 }
 
 function Health() {
-  const { data, error } = useData(path("health"), { every: 2000 });
+  const state = useData(path("health"), { every: 2000 });
+  const { data } = state;
+  const error = state.error || (state.overdue && state.stale);
   const level = error ? "bad" : data?.level || "waiting";
-  const count = data?.findings.filter((each) => each.level !== "note").length;
+  const count = !error && data?.findings.filter((each) => each.level !== "note").length;
   useEffect(() => {
     document.documentElement.dataset.health = level;
   }, [level]);

@@ -1,6 +1,6 @@
 // The dialog shared by all actions: input fields, a preview, the equivalent command line and the submit button.
 import { path, post } from "./api.js";
-import { plural } from "./format.js";
+import { plural, sentence } from "./format.js";
 import { html, useEffect, useRef, useState } from "./lib.js";
 import { Command, Dialog, notify } from "./ui.js";
 
@@ -31,7 +31,9 @@ function usePreview(action, given, enabled, round) {
 
 // `given` holds the action's arguments. `ready` is false until all required fields are filled in. `plan` renders the
 // action's plan, and the button then works only while that plan is shown. `button` and `danger` may be functions of it.
-export function Change({ title, action, given, session, onClose, onDone, button, danger, ready = true, stay, children, plan }) {
+// A dialog with `stay` remains open after its action and shows `result`. It repeats the action only through a button of
+// its own, so that a second click or a second Enter does nothing.
+export function Change({ title, action, given, session, onClose, onDone, button, danger, ready = true, stay, result, children, plan }) {
   const [round, setRound] = useState(0);
   const preview = usePreview(action, given, ready, round);
   const ofPlan = (value) => (typeof value === "function" ? value(preview.plan) : value);
@@ -39,7 +41,10 @@ export function Change({ title, action, given, session, onClose, onDone, button,
   const [error, setError] = useState(null);
   const [busy, setBusy] = useState(false);
   const [warned, setWarned] = useState(null); // the result of an action that has succeeded with warnings
+  const [doneWith, setDoneWith] = useState(null); // the arguments of the last action that has succeeded
+  const sending = useRef(false); // `busy` takes effect only with the next rendering
   const alive = useRef(true);
+  const input = JSON.stringify(given);
   useEffect(() => () => (alive.current = false), []);
   function finish(done) {
     if (!stay) {
@@ -48,24 +53,31 @@ export function Change({ title, action, given, session, onClose, onDone, button,
     }
     onDone?.({ ...given, ...done });
   }
-  async function submit(event) {
+  function submit(event) {
     event.preventDefault();
-    if (disabled) return;
+    if (!isDone) send();
+  }
+  async function send() {
+    if (disabled || sending.current) return;
+    sending.current = true;
     setBusy(true);
     setError(null);
     try {
       const done = await post(path(`do/${action}`, { plan: preview.plan_id }), given);
+      setDoneWith(input);
       if (done.warnings && !stay) setWarned(done);
       else finish(done);
     } catch (refused) {
-      setError(refused);
+      setError({ message: refused.message, advice: refused.advice, input });
     }
     if (!alive.current) return;
+    sending.current = false;
     setBusy(false);
     setRound((old) => old + 1); // a plan is used up by an attempt
   }
   const disabled = busy || !ready || waiting || !session.changes || Boolean(preview.error);
-  const refused = error || (ready && preview.error);
+  const isDone = doneWith === input;
+  const refused = (ready && preview.error) || (error?.input === input && error);
   if (warned) {
     const withCommands = (text) => text.split("`").map((part, i) => (i % 2 ? html`<code>${part}</code>` : part));
     return html`<${Dialog} title=${warned.done} onClose=${() => finish(warned)}><form class="change">
@@ -75,26 +87,25 @@ export function Change({ title, action, given, session, onClose, onDone, button,
   }
   return html`<${Dialog} title=${title} onClose=${onClose}>
     <form class="change" onSubmit=${submit}>
-      ${children}
-      ${waiting && html`<p class="muted" role="status">Checking what this would do …</p>`}
-      ${plan && preview.plan && plan(preview.plan)}
-      ${refused && html`<p class="wrong" role="alert">${sentence(refused.message)} ${refused.advice}</p>`}
-      ${ready && preview.command && !preview.error && html`<div class="same"><span>Equivalent command</span>
-        <${Command} line=${preview.command} /></div>`}
+      <div class="inputs">${children}</div>
+      <div class="outcome">
+        ${waiting && html`<p class="muted" role="status">Checking what this would do …</p>`}
+        ${plan && preview.plan && plan(preview.plan)}
+        ${refused ? html`<p class="wrong" role="alert">${sentence(refused.message)} ${refused.advice}</p>` : result}
+        ${ready && preview.command && !preview.error && html`<div class="same"><span>Equivalent command</span>
+          <${Command} line=${preview.command} /></div>`}
+      </div>
       <footer>
         ${!session.changes && html`<p>This console is read-only. Run the command, or start the console with${" "}
           <code>--allow-changes</code>.</p>`}
+        ${stay && isDone && html`<button type="button" disabled=${disabled}
+          onClick=${(event) => event.detail < 2 && send()}>${button} once more</button><span class="gap"></span>`}
         <button type="button" onClick=${onClose}>${stay ? "Close" : "Cancel"}</button>
-        <button class=${ofPlan(danger) ? "danger" : "main"} disabled=${disabled}>
+        <button class=${ofPlan(danger) ? "danger" : "main"} disabled=${disabled || isDone}>
           ${busy ? "One moment …" : ofPlan(button)}</button>
       </footer>
     </form>
   </${Dialog}>`;
-}
-
-export function sentence(text) {
-  const first = text.charAt(0).toUpperCase() + text.slice(1);
-  return /[.!?]$/.test(first) ? first : `${first}.`;
 }
 
 export function Field({ label, hint, children }) {

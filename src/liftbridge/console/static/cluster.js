@@ -4,7 +4,7 @@ import { Moves } from "./change.js";
 import { Ask } from "./forms.js";
 import { bytes, whole } from "./format.js";
 import { html, useState } from "./lib.js";
-import { Finding, FullIn, ServerState } from "./overview.js";
+import { Finding, FullIn, ServerState, knownServers } from "./overview.js";
 import { Badge, Loaded } from "./ui.js";
 
 function question(asked) {
@@ -79,7 +79,7 @@ export function Cluster({ session }) {
         ${data.findings.map((finding) => html`<${Finding} key=${finding.key} finding=${finding} />`)}</section>`}
       ${data.findings.some((each) => each.key === "moving") && html`<div class="more"><button type="button"
         onClick=${() => setAsked({ what: "stop" })}>Stop rebalancing</button></div>`}
-      <div class="servers">${[...data.servers].sort((a, b) => a.id.localeCompare(b.id, "en", { numeric: true })).map((server) => html`<${Server} key=${server.id} server=${server} onAsk=${setAsked}
+      <div class="servers">${[...knownServers(state)].sort((a, b) => a.id.localeCompare(b.id, "en", { numeric: true })).map((server) => html`<${Server} key=${server.id} server=${server} onAsk=${setAsked}
         several=${data.servers.length > 1} />`)}</div>
       ${data.servers.length === 1 && html`<p class="hint">A single server cannot fail over. With three servers, the
         cluster survives the loss of any one of them.</p>`}

@@ -1,9 +1,9 @@
 // The events page, for streams, groups, servers and leaders.
 import { get, path, useData } from "./api.js";
-import { clock, day } from "./format.js";
+import { clock, day, sentence } from "./format.js";
 import { html, useState } from "./lib.js";
 import { go, link } from "./route.js";
-import { Empty, Loaded, Search } from "./ui.js";
+import { Empty, Loaded, Search, notify } from "./ui.js";
 
 const KINDS = [["", "Everything"], ["streams", "Streams"], ["groups", "Groups"], ["servers", "Servers"]];
 
@@ -40,11 +40,11 @@ export function Events({ at }) {
       const before = grown ? older.before : data.before;
       return html`
         ${data.missing && html`<p class="missing">${data.missing}</p>`}
-        ${events.length === 0 && html`<section class="card"><${Empty} title="No events">New streams, group membership changes
-          and server failures appear here.</${Empty}></section>`}
+        ${events.length === 0 && html`<section class="card"><${Empty} title="No events">Changes of streams, members that join or leave${" "}
+          a group, and server failures appear here.</${Empty}></section>`}
         ${[...days].map(([name, list]) => html`<section key=${name} class="card flush"><header><h2>${name === day(Date.now()) ? "Today" : name}</h2></header>
           <ol class="events">${list.map((event) => html`<${Event} key=${`${event.time}${event.text}`} event=${event} />`)}</ol></section>`)}
-        ${before != null && html`<div class="more"><button type="button" onClick=${() => more(before)}>Older events</button></div>`}
+        ${before != null && html`<div class="more"><button type="button" onClick=${() => more(before).catch((error) => notify(sentence(error.message), "warn"))}>Older events</button></div>`}
       `;
     }}</${Loaded}>
     <p class="hint">Server failures and leader changes are listed only for the time since this console started.</p>`;

@@ -1,7 +1,7 @@
 // The dialog that saves search results as a file. The server sends chunks, and the last one marks the file as complete.
 import { lines, path } from "./api.js";
-import { Field, Select, sentence } from "./change.js";
-import { plural, whole } from "./format.js";
+import { Field, Select } from "./change.js";
+import { plural, sentence, whole } from "./format.js";
 import { html, useEffect, useRef, useState } from "./lib.js";
 import { Dialog, save } from "./ui.js";
 

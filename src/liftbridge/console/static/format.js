@@ -41,6 +41,11 @@ export function plural(count, word, many = `${word}s`) {
   return `${whole(count)} ${count === 1 ? word : many}`;
 }
 
+export function sentence(text) {
+  const first = text.charAt(0).toUpperCase() + text.slice(1);
+  return /[.!?]$/.test(first) ? first : `${first}.`;
+}
+
 // Format a duration in its largest whole unit, such as "3 minutes".
 export function duration(milliseconds) {
   const seconds = Math.max(0, Math.round(milliseconds / 1000));
@@ -79,6 +84,15 @@ export function moment(time, options) {
   if (!time) return DASH;
   const text = clock(time, options);
   return day(time) === day(Date.now()) ? text : `${day(time)} ${text}`;
+}
+
+// The range of a datetime-local input. It lies within the range of message timestamps.
+export const TIME_INPUT = { type: "datetime-local", step: "1", min: "1970-01-02T00:00", max: "2261-12-30T00:00" };
+
+// Convert the value of a datetime-local input to ISO 8601, or to "" if it is not a time. `Date` alone would accept "5".
+export function typedTime(text) {
+  const time = /^\d{4}-\d\d-\d\dT/.test(text) ? new Date(text) : NaN;
+  return Number.isNaN(Number(time)) ? "" : time.toISOString();
 }
 
 export function exact(time) {

@@ -23,6 +23,13 @@ function filled(values) {
   return Object.fromEntries(Object.entries(values).filter(([, value]) => value !== ""));
 }
 
+function replicasHint(typed, durability) {
+  if (typed === "1" && durability === "replicated") return "The durability that you chose overrules 1: the stream gets 3 copies, as servers allow.";
+  if (typed === "1") return "A single copy is unavailable while its server is down, and lost with its disk.";
+  if (typed === "" || typed === "0") return "The stream gets 3 copies on different servers. With fewer servers, it gains copies as they join.";
+  return "The number of copies, each on a different server.";
+}
+
 export function CreateStream({ session, onClose, onDone }) {
   const [given, setGiven] = useState({ name: "", subject: "", partitions: "1", replicas: "" });
   const [settings, setSettings] = useState({});
@@ -33,8 +40,10 @@ export function CreateStream({ session, onClose, onDone }) {
     <${Field} label="NATS subjects" hint="The stream records messages published on these subjects. Wildcards * and > are allowed. Separate several by commas.">
       <${Input} value=${given.subject} onValue=${set("subject")} placeholder=${given.name || "the name"} /></${Field}>
     <div class="fields">
-      <${Field} label="Partitions"><${Input} value=${given.partitions} onValue=${set("partitions")} inputmode="numeric" /></${Field}>
-      <${Field} label="Replicas"><${Input} value=${given.replicas} onValue=${set("replicas")} placeholder="3, as servers allow" inputmode="numeric" /></${Field}>
+      <${Field} label="Partitions" hint="Readers of a group share them. Messages keep their order within one.">
+        <${Input} value=${given.partitions} onValue=${set("partitions")} inputmode="numeric" /></${Field}>
+      <${Field} label="Replicas" hint=${replicasHint(given.replicas.trim(), settings.durability)}>
+        <${Input} value=${given.replicas} onValue=${set("replicas")} placeholder="automatic" inputmode="numeric" /></${Field}>
     </div>
     <details><summary>Settings</summary>
       <${SettingFields} settings=${session.settings} values=${settings} onChange=${(name, value) => setSettings((old) => ({ ...old, [name]: value }))} />
@@ -128,12 +137,14 @@ export function Publish({ stream, partitions, keyed, session, onClose, onDone })
   const [headers, setHeaders] = useState([]);
   const [ack, setAck] = useState(null);
   const set = (name) => (value) => setGiven((old) => ({ ...old, [name]: value }));
-  const named = Object.fromEntries(headers.filter(([name]) => name).map(([name, value]) => [name, value]));
+  const filledIn = headers.filter(([name, value]) => name || value);
+  const result = ack && html`<p class="ack" role="status">${ack.done}, at ${clock(ack.time, { fraction: true })}.${" "}
+    <a href=${link("message", { stream, partition: ack.partition, offset: ack.offset })}>Show it</a></p>`;
   const places = [["", given.key ? "by the key" : "0"], ...Array.from({ length: Math.min(partitions, 1000) }, (_, i) => [String(i), String(i)])];
   function setHeader(index, at, value) {
     setHeaders((old) => old.map((each, i) => (i === index ? each.map((part, j) => (j === at ? value : part)) : each)));
   }
-  return html`<${Change} title=${`Publish to ${stream}`} action="publish" given=${{ ...given, stream, headers: named }} stay
+  return html`<${Change} title=${`Publish to ${stream}`} action="publish" given=${{ ...given, stream, headers: filledIn }} stay result=${result}
     session=${session} button="Publish" onClose=${onClose} onDone=${(done) => {
       setAck(done);
       onDone?.(done);
@@ -152,7 +163,5 @@ export function Publish({ stream, partitions, keyed, session, onClose, onDone })
       <${Field} label="Header value"><${Input} value=${value} onValue=${(text) => setHeader(i, 1, text)} /></${Field}>
     </div>`)}
     <button type="button" class="quiet" onClick=${() => setHeaders((old) => [...old, ["", ""]])}>Add a header</button>
-    ${ack && html`<p class="ack" role="status">${ack.done}, at ${clock(ack.time, { fraction: true })}.${" "}
-      <a href=${link("message", { stream, partition: ack.partition, offset: ack.offset })}>Show it</a></p>`}
   </${Change}>`;
 }

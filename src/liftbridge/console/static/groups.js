@@ -1,8 +1,8 @@
 // The consumer group pages: members, positions and the history of the lag.
 import { path, useData } from "./api.js";
-import { Change, Field, Input, Select, sentence } from "./change.js";
+import { Change, Field, Input, Select } from "./change.js";
 import { Chart } from "./chart.js";
-import { DASH, ago, duration, plural, short, whole } from "./format.js";
+import { DASH, TIME_INPUT, ago, duration, plural, sentence, short, typedTime, whole } from "./format.js";
 import { html, useState } from "./lib.js";
 import { go, link } from "./route.js";
 import { Badge, Card, Empty, Loaded, Pager, Search } from "./ui.js";
@@ -18,6 +18,9 @@ function Streams({ names }) {
 function waiting({ lag, lag_seconds }) {
   return lag && lag_seconds != null ? duration(1000 * lag_seconds) : DASH;
 }
+
+// The lag is only a lower bound while the leaders of some partitions do not answer.
+const lagText = (group, format) => `${group.unknown && group.lag != null ? "≥ " : ""}${format(group.lag)}`;
 
 function Lost({ count }) {
   return count > 0 && html`<${Badge} level="bad">${short(count)} lost</${Badge}>`;
@@ -43,7 +46,7 @@ export function Groups({ at }) {
               <td><a class="title" href=${link("group", { id: row.id })}>${row.id}</a> <${Lost} count=${row.lost} /></td>
               <td class="wide"><${Streams} names=${row.streams} /></td>
               <td class="number">${row.members || html`<${Badge} level=${row.lag ? "warn" : ""}>no members</${Badge}>`}</td>
-              <td class="number">${short(row.lag)}</td>
+              <td class="number">${lagText(row, short)}</td>
               <td class="number medium">${waiting(row)}</td><td class="number wide">${ago(row.commit_time)}</td>
             </tr>`)}</tbody></table>`}</section>
       <${Pager} first=${first} count=${ROWS} found=${data.found} onPage=${(start) => change({ first: start })} />
@@ -84,11 +87,10 @@ function Positions({ plan }) {
 // The dialog that resets a group's positions, with a preview of the old and new ones.
 function ResetGroup({ group, session, onClose, onDone }) {
   const [place, setPlace] = useState("latest");
-  const [typed, setTyped] = useState("");
+  const [offset, setOffset] = useState("");
+  const [time, setTime] = useState("");
   const [stream, setStream] = useState(group.streams.length === 1 ? group.streams[0] : "");
-  const simple = place === "latest" || place === "earliest";
-  const time = place === "time" && typed ? new Date(typed).toISOString() : "";
-  const to = simple ? place : place === "time" ? time : typed;
+  const to = { time: typedTime(time), offset: /^\d+$/.test(offset.trim()) ? offset.trim() : "" }[place] ?? place;
   const streams = [["", "all its streams"], ...group.streams.map((name) => [name, name])];
   return html`<${Change} title=${`Reset ${group.id}`} action="reset-group" given=${{ group: group.id, stream, to }} session=${session}
     ready=${to !== "" && group.members === 0} button="Reset" onClose=${onClose} onDone=${onDone}
@@ -98,8 +100,9 @@ function ResetGroup({ group, session, onClose, onDone }) {
       : html`<div class="fields">
           <${Field} label="Stream"><${Select} value=${stream} options=${streams} onValue=${setStream} /></${Field}>
           <${Field} label="Continue with"><${Select} value=${place} options=${PLACES} onValue=${setPlace} /></${Field}>
-          ${place === "time" && html`<${Field} label="Time"><${Input} type="datetime-local" step="1" value=${typed} onValue=${setTyped} /></${Field}>`}
-          ${place === "offset" && html`<${Field} label="Offset"><${Input} inputmode="numeric" value=${typed} onValue=${setTyped} /></${Field}>`}
+          ${place === "time" && html`<${Field} label="Time"><${Input} ...${TIME_INPUT} value=${time} onValue=${setTime} /></${Field}>`}
+          ${place === "offset" && html`<${Field} label="Offset" hint="a whole number">
+            <${Input} inputmode="numeric" value=${offset} onValue=${setOffset} /></${Field}>`}
         </div>`}
   </${Change}>`;
 }
@@ -127,7 +130,7 @@ export function Group({ at, session }) {
         <button type="button" onClick=${() => setResetting(true)}>Reset positions</button>
         <button type="button" onClick=${() => setDeleting(true)}>Delete</button></header>
       ${group.lost > 0 && html`<p class="missing">Retention or a purge removed ${plural(group.lost, "message")} that this group had not read.</p>`}
-      <${Card} title=${`Lag: ${whole(group.lag)} ${group.lag === 1 ? "message" : "messages"}`}>
+      <${Card} title=${`Lag: ${lagText(group, whole)} ${group.lag === 1 ? "message" : "messages"}`}>
         <${Chart} data=${lags} series=${LAG} format=${short} label="Lag of the group" /></${Card}>
       <${Card} title="Members" flush>${members.length
         ? html`<table><thead><tr><th>Member</th><th>Reads</th></tr></thead><tbody>${members.map((member) =>

@@ -1,12 +1,11 @@
 // The message list of a stream, with a start position, a direction, filters and a live mode.
 import { get, path } from "./api.js";
-import { sentence } from "./change.js";
 import { Export } from "./export.js";
-import { plural, whole } from "./format.js";
+import { TIME_INPUT, plural, sentence, typedTime, whole } from "./format.js";
 import { html, useEffect, useRef, useState } from "./lib.js";
 import { go, link } from "./route.js";
 import { Details, Short } from "./message.js";
-import { Empty, Loading, Problem, Search, Time } from "./ui.js";
+import { Badge, Empty, Loading, Problem, Search, Time } from "./ui.js";
 
 const COUNT = 50;
 const MAX_LIVE_MESSAGES = 500;
@@ -14,6 +13,8 @@ const LIVE_POLL_INTERVAL = 400; // milliseconds
 const RETRY_DELAY = 3000;
 const MAX_PARTITION_CHOICES = 1000; // above this, a text field replaces the drop-down list
 const FILTERS = ["text", "key", "subject", "header"];
+const FILTER_NAMES = { key: "Key", subject: "Subject", header: "Header" }; // the filters that can be collapsed
+const SHOWN_PROBLEMS = 3;
 const CURRENT = "latest-per-key";
 
 const idOf = (message) => `${message.partition}/${message.offset}`;
@@ -24,28 +25,34 @@ function newestPerKey(rows) {
   return [...new Map(rows.filter((message) => message.key).map((message) => [keyOf(message), message])).values()];
 }
 
-function usePages(criteria) {
-  const [state, setState] = useState({ rows: [], page: null, error: null, busy: true });
+// The list is read again whenever `criteria` or `version` changes, and while servers fail to answer in time.
+function usePages(criteria, version) {
+  const [state, setState] = useState({ rows: [], problems: [], page: null, error: null, busy: true });
   const control = useRef(null);
   async function load(behind) {
     control.current?.abort();
     const own = (control.current = new AbortController());
     setState((old) => ({ ...old, busy: true, error: null }));
+    const retry = () => behind || setTimeout(() => own.signal.aborted || load(), RETRY_DELAY);
     try {
       const page = await get(path("messages", { ...criteria, behind, count: COUNT }), own.signal);
       setState((old) => ({
         rows: behind ? [...old.rows, ...page.messages] : page.messages,
         scanned: (behind ? old.scanned : 0) + page.scanned,
         uncovered: behind ? old.uncovered : page.uncovered,
+        problems: [...new Map([...(behind ? old.problems : []), ...page.problems].map((each) => [each.partition, each])).values()],
         page,
         error: null,
         busy: false,
       }));
+      if (page.late) retry();
     } catch (error) {
-      if (!own.signal.aborted) setState((old) => ({ ...old, rows: behind ? old.rows : [], error, busy: false }));
+      if (own.signal.aborted) return;
+      if (error.status === 0 || error.status >= 502) retry();
+      setState((old) => ({ ...old, ...(behind ? {} : { rows: [], problems: [], page: null }), error, busy: false }));
     }
   }
-  const key = JSON.stringify(criteria);
+  const key = JSON.stringify([criteria, version]);
   useEffect(() => {
     load();
     return () => control.current.abort();
@@ -129,7 +136,7 @@ function Place({ at, change, single, keyed }) {
   const start = at.start || "";
   const kind = start === "" ? "latest" : ["earliest", CURRENT].includes(start) ? start : /^\d+$/.test(start) ? "offset" : "time";
   const [chosen, setChosen] = useState(kind);
-  const [typed, setTyped] = useState(kind === "offset" || kind === "time" ? start : "");
+  const [typed, setTyped] = useState({ offset: start, time: local(start) }[kind] ?? "");
   function choose(event) {
     const next = event.target.value;
     setChosen(next);
@@ -139,8 +146,8 @@ function Place({ at, change, single, keyed }) {
   }
   function submit(event) {
     event.preventDefault();
-    if (!typed) return;
-    change({ start: chosen === "time" && !/ago$/.test(typed) ? new Date(typed).toISOString() : typed, live: "" });
+    const next = chosen === "time" ? typedTime(typed) : typed;
+    if (next) change({ start: next, live: "" });
   }
   return html`<form class="place" onSubmit=${submit}>
     <select value=${chosen} onChange=${choose} aria-label="Where to begin">
@@ -152,23 +159,37 @@ function Place({ at, change, single, keyed }) {
     </select>
     ${chosen === "offset" && html`<input inputmode="numeric" pattern="\\d+" required value=${typed} aria-label="Offset" placeholder="Offset"
       onInput=${(event) => setTyped(event.target.value)} />`}
-    ${chosen === "time" && html`<input type="datetime-local" step="1" required aria-label="Time"
-      value=${typed && !/ago$/.test(typed) ? local(typed) : ""} onInput=${(event) => setTyped(event.target.value)} />`}
+    ${chosen === "time" && html`<input ...${TIME_INPUT} required aria-label="Time"
+      value=${typed} onInput=${(event) => setTyped(event.target.value)} />`}
     ${(chosen === "offset" || chosen === "time") && html`<button>Go</button>`}
   </form>`;
 }
 
 // Convert a time to the value format of a datetime-local input.
 function local(text) {
+  if (!typedTime(text)) return "";
   const time = new Date(text);
-  if (Number.isNaN(time.getTime())) return "";
   return new Date(time.getTime() - time.getTimezoneOffset() * 60000).toISOString().slice(0, 19);
+}
+
+function Unreadable({ problems }) {
+  return html`${problems.slice(0, SHOWN_PROBLEMS).map(({ partition, text }) => html`<p class="missing" key=${partition}>Partition ${partition}: ${text}</p>`)}
+    ${problems.length > SHOWN_PROBLEMS && html`<p class="missing">${plural(problems.length - SHOWN_PROBLEMS, "more partition")} cannot be read either.</p>`}`;
+}
+
+function NoRows({ pages, live }) {
+  const partly = pages.problems.length > 0;
+  const advice = live ? "New messages appear as they arrive." : "Publish one, or choose another start position.";
+  return html`<section class="card"><${Empty} title=${partly ? "Some partitions cannot be read" : "No messages here"}>
+    ${pages.scanned ? `${plural(pages.scanned, "message")} searched, and none matches.` : partly ? "They may have messages that are not shown here." : advice}
+  </${Empty}></section>`;
 }
 
 export function Messages({ at, stream, session }) {
   const [exporting, setExporting] = useState(false);
   const [opened, setOpened] = useState("");
-  const [more, setMore] = useState(FILTERS.slice(1).some((name) => at[name]));
+  const active = Object.keys(FILTER_NAMES).filter((name) => at[name]);
+  const [more, setMore] = useState(active.length > 0);
   useEffect(() => setMore((shown) => shown || Boolean(at.key)), [at.key]);
   const change = (changes) => go("stream", { ...at, ...changes }, { replace: true });
   const live = at.live === "1";
@@ -178,12 +199,13 @@ export function Messages({ at, stream, session }) {
   const where = { stream: stream.name, partition: at.partition || "", ...filter, exact };
   const backward = !at.start;
   const search = { ...where, start: at.start || "latest", back: backward };
-  const pages = usePages(search);
+  const pages = usePages(search, [stream.paused, stream.offline]);
   const tail = useTail(where, live, pages.again);
   const seen = new Set(tail.rows.map(idOf));
   const current = at.start === CURRENT;
   const stored = current ? newestPerKey(pages.rows) : pages.rows;
   const rows = [...tail.rows, ...stored.filter((message) => !seen.has(idOf(message)))];
+  const paused = stream.paused === stream.partitions && rows.length === 0;
   const numbers = Array.from({ length: stream.partitions }, (_, i) => String(i));
   return html`
     <div class="tools">
@@ -195,7 +217,8 @@ export function Messages({ at, stream, session }) {
         : html`<input value=${at.partition || ""} aria-label="Partition" placeholder="Partition" inputmode="numeric"
             onChange=${(event) => change({ partition: event.target.value })} />`)}
       <${Search} value=${at.text} label="Search in values" placeholder="Search in values" onSearch=${(text) => change({ text })} />
-      <button type="button" aria-expanded=${more} onClick=${() => setMore(!more)}>Filters</button>
+      <button type="button" aria-expanded=${more} onClick=${() => setMore(!more)}>Filters
+        ${active.length > 0 && html`<${Badge} level="note">${active.length}</${Badge}>`}</button>
       <button type="button" class="live" aria-pressed=${live}
         onClick=${() => change({ live: !live, start: "" })}><i></i>Live</button>
       <button type="button" onClick=${() => setExporting(true)}>Export</button>
@@ -210,11 +233,16 @@ export function Messages({ at, stream, session }) {
         <option value="part">Partial match (slower)</option>
       </select>
     </div>`}
+    ${!more && active.length > 0 && html`<p class="chips" aria-label="Active filters">
+      ${active.map((name) => html`<span class="chip" key=${name}>${FILTER_NAMES[name]}: ${at[name]}</span>`)}
+      <button type="button" class="quiet" onClick=${() => change({ key: "", subject: "", header: "" })}>Clear filters</button></p>`}
     ${tail.error && html`<p class="missing">${tail.error.message}</p>`}
     ${tail.leftOut > 0 && html`<p class="missing">${whole(tail.leftOut)} messages came too fast and are not shown here.</p>`}
-    ${pages.page?.problems.map(({ partition, text }) => html`<p class="missing" key=${partition}>Partition ${partition}: ${text}</p>`)}
+    ${!paused && html`<${Unreadable} problems=${pages.problems} />`}
     ${!pages.error && pages.uncovered?.map(({ text }) => html`<p class="missing" key=${text}>${sentence(text)}</p>`)}
-    ${pages.error
+    ${paused
+      ? html`<section class="card"><${Empty} title="This stream is paused">It keeps its messages. Resume it to read them.</${Empty}></section>`
+      : pages.error
       ? html`<${Problem} error=${pages.error} again=${pages.again} />`
       : rows.length > 0
         ? html`<ol class="messages card flush">${rows.map((message) => html`<${Row} key=${idOf(message)} message=${message} stream=${stream.name}
@@ -222,9 +250,7 @@ export function Messages({ at, stream, session }) {
             onOpen=${() => setOpened(opened === idOf(message) ? "" : idOf(message))} />`)}</ol>`
         : pages.busy
           ? html`<${Loading}>Reading …</${Loading}>`
-          : html`<section class="card"><${Empty} title="No messages here">
-              ${pages.scanned ? `${plural(pages.scanned, "message")} searched, and none matches.` : live ? "New messages appear as they arrive." : "Publish one, or choose another start position."}
-            </${Empty}></section>`}
+          : html`<${NoRows} pages=${pages} live=${live} />`}
     ${pages.page?.behind && html`<div class="more">
       ${pages.page.searched && html`<span>${plural(pages.scanned, "message")} searched so far</span>`}
       <button type="button" disabled=${pages.busy} onClick=${pages.more}>

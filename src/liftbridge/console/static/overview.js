@@ -1,29 +1,30 @@
 // The overview page: the cluster's health, and each problem with its duration and advice.
 import { path, useData } from "./api.js";
 import { Traffic } from "./chart.js";
-import { bytes, duration, messageCount, plural, rate, whole } from "./format.js";
+import { bytes, duration, messageCount, plural, rate, short, whole } from "./format.js";
 import { html } from "./lib.js";
 import { link } from "./route.js";
-import { Ago, Badge, Card, Command, Empty, Icon, Loaded, Loading } from "./ui.js";
+import { Ago, Badge, Card, Command, Empty, Icon, Loaded, Loading, Outdated } from "./ui.js";
 
-const SHOWN_PARTITIONS = 6;
+const SHOWN_CHIPS = 8;
 
 export function Finding({ finding }) {
-  const { level, title, detail, advice, command, since, partitions, queues } = finding;
+  const { level, title, detail, advice, command, since, streams, queues } = finding;
   return html`<article class="finding ${level}">
     <${Icon} name=${level === "note" ? "events" : "alert"} />
     <div>
       <h3>${title}${level !== "note" && since ? html`<small>for ${duration(Date.now() - since)}</small>` : null}</h3>
       ${detail && html`<p>${detail}</p>`}
-      ${partitions.length > 0 && html`<p class="chips">
-        ${partitions.slice(0, SHOWN_PARTITIONS).map(({ stream, partition }) => html`
-          <a key=${`${stream}/${partition}`} class="chip" href=${link("stream", { name: stream })}>${stream}/${partition}</a>`)}
-        ${partitions.length > SHOWN_PARTITIONS && html`<span>and more</span>`}
+      ${streams.length > 0 && html`<p class="chips">
+        ${streams.slice(0, SHOWN_CHIPS).map(({ name, partitions }) => html`
+          <a key=${name} class="chip" href=${link("stream", { name, tab: "partitions" })}>
+            ${partitions.length === 1 ? `${name}/${partitions[0]}` : `${name}, ${plural(partitions.length, "partition")}`}</a>`)}
+        ${streams.length > SHOWN_CHIPS && html`<a href=${link("streams", { troubled: true, internal: true })}>and more</a>`}
       </p>`}
       ${queues.length > 0 && html`<p class="chips">
-        ${queues.slice(0, SHOWN_PARTITIONS).map(({ stream, group }) => html`
+        ${queues.slice(0, SHOWN_CHIPS).map(({ stream, group }) => html`
           <a key=${JSON.stringify([stream, group])} class="chip" href=${link("queue", { stream, group })}>${stream} · ${group}</a>`)}
-        ${queues.length > SHOWN_PARTITIONS && html`<a href=${link("queues")}>and more</a>`}
+        ${queues.length > SHOWN_CHIPS && html`<a href=${link("queues")}>and more</a>`}
       </p>`}
       ${advice && html`<p class="advice">${advice}</p>`}
       <${Command} line=${command} />
@@ -31,8 +32,9 @@ export function Finding({ finding }) {
   </article>`;
 }
 
-function Verdict({ data }) {
-  const { level, totals, findings } = data;
+function Verdict({ data, stale }) {
+  const { totals, findings } = data;
+  const level = stale && data.level !== "bad" ? "unknown" : data.level;
   const wrong = findings.filter((each) => each.level !== "note");
   const size = [["servers", "server"], ["streams", "stream"], ["partitions", "partition"]]
     .filter(([key]) => totals[key])
@@ -42,9 +44,9 @@ function Verdict({ data }) {
   const title = { good, bad: "Something is wrong", warn: "Something needs attention" }[level] || "Health unknown";
   const text = {
     good: `${size}. ${totals.streams === 0 ? "There are no streams yet." : "Every partition can store and deliver messages."}`,
-    unknown: `${size}. The cluster does not report its health to this console.`,
+    unknown: `${size}. ${stale ? "Their state cannot be checked now." : "The cluster does not report its health to this console."}`,
   }[level] || `${plural(wrong.length, "problem")} in ${size}${totals.streams ? " (not counting internal streams)" : ""}.`;
-  return html`<header class="verdict ${level}">
+  return html`<header class="verdict current ${level}">
     <span class="mark"><${Icon} name=${level === "good" ? "check" : level === "unknown" ? "help" : "alert"} /></span>
     <div><h1>${title}</h1><p>${text}</p></div>
   </header>`;
@@ -61,6 +63,11 @@ export function ServerState({ server }) {
   if (server.state === "active" && server.impairment) return html`<${Badge} level="warn">impaired</${Badge}>`;
   const level = server.state === "active" && server.problems?.length ? "warn" : STATES[server.state] || "";
   return html`<${Badge} level=${level}>${STATE_WORDS[server.state] || server.state}</${Badge}>`;
+}
+
+// The servers of an overview. Their states are not known while it is stale.
+export function knownServers({ data, stale }) {
+  return stale ? data.servers.map((server) => ({ ...server, state: "unknown" })) : data.servers;
 }
 
 export function FullIn({ space }) {
@@ -106,23 +113,33 @@ function Busiest({ rows, partial }) {
   </${Card}>`;
 }
 
+// A total that lacks some streams is marked, because it would otherwise look as if messages were lost.
+function Totals({ totals }) {
+  const uncounted = totals.messages == null ? 0 : totals.messages_uncounted;
+  const stored = uncounted ? `${totals.messages_exact ? "≥" : "≈"} ${short(totals.messages)}` : messageCount(totals);
+  const size = `${totals.size != null && totals.size_uncounted ? "≥ " : ""}${bytes(totals.size)}`;
+  return html`<dl class="tiles">
+      <${Tile} name="Messages in" value=${rate(totals.in)} unit="/ s" />
+      <${Tile} name="Messages out" value=${rate(totals.out)} unit="/ s" />
+      <${Tile} name="Stored" value=${stored} unit="messages" />
+      <${Tile} name="On disk (one replica)" value=${size} />
+    </dl>
+    <${Outdated} partitions=${totals.outdated} />
+    ${uncounted > 0 && html`<p class="missing">The totals lack ${plural(uncounted, "stream")} that no leader has reported on.</p>`}`;
+}
+
 export function Overview() {
   const state = useData(path("overview"), { every: 2000 });
   return html`<${Loaded} state=${state}>${(data) => html`
-    <${Verdict} data=${data} />
+    <${Verdict} data=${data} stale=${state.stale} />
     ${data.missing.map((text) => html`<p class="missing" key=${text}>${text}</p>`)}
     ${data.findings.length > 0 && html`<section class="findings" aria-label="Problems and notes">
       ${data.findings.map((finding) => html`<${Finding} key=${finding.key} finding=${finding} />`)}
     </section>`}
-    <dl class="tiles">
-      <${Tile} name="Messages in" value=${rate(data.totals.in)} unit="/ s" />
-      <${Tile} name="Messages out" value=${rate(data.totals.out)} unit="/ s" />
-      <${Tile} name="Stored" value=${messageCount(data.totals)} unit="messages" />
-      <${Tile} name="On disk (one replica)" value=${bytes(data.totals.size)} />
-    </dl>
+    <${Totals} totals=${data.totals} />
     <${Traffic} data=${data.traffic} />
     <div class="columns">
-      <${Servers} servers=${data.servers} />
+      <${Servers} servers=${knownServers(state)} />
       <${Busiest} rows=${data.busiest} partial=${data.partial} />
     </div>
   `}</${Loaded}>`;

@@ -1,8 +1,7 @@
 // The readers of a stream: groups, work queues, cursors and open subscriptions, with their lag.
 // Its publishers follow, with their rates.
 import { path, useData } from "./api.js";
-import { sentence } from "./change.js";
-import { bytes, rate, whole } from "./format.js";
+import { bytes, rate, sentence, whole } from "./format.js";
 import { html } from "./lib.js";
 import { go, link } from "./route.js";
 import { Badge, Empty, Loaded, Pager } from "./ui.js";
@@ -36,7 +35,6 @@ export function Readers({ at }) {
   const first = Number(at.first) || 0;
   const state = useData(path("readers", { name: at.name, first, count: ROWS }), { every: 3000 });
   return html`<${Loaded} state=${state}>${({ rows, found, incomplete, publishers }) => html`
-    ${state.error && html`<p class="missing">This list may be out of date. ${sentence(state.error.message)}</p>`}
     ${incomplete.map((text) => html`<p class="missing" key=${text}>${sentence(text)}</p>`)}
     <section class="card flush">${found === 0
       ? html`<${Empty} title=${incomplete.length ? "No readers are known" : "Nobody reads this stream"}>

@@ -2,13 +2,13 @@
 import { path, useData } from "./api.js";
 import { Traffic } from "./chart.js";
 import { Ask, DeleteStream, EditStream, EraseKey, Publish, PurgeStream, SetNumber } from "./forms.js";
-import { ago, bytes, messageCount, plural, rate, short, whole } from "./format.js";
+import { ago, bytes, messageCount, plural, rate, sentence, short, whole } from "./format.js";
 import { html, useState } from "./lib.js";
 import { Messages } from "./messages.js";
 import { Readers } from "./readers.js";
 import { go, link } from "./route.js";
 import { StreamMarks } from "./streams.js";
-import { Ago, Badge, Card, Icon, Loaded, Pager, Tabs, Time } from "./ui.js";
+import { Ago, Badge, Card, Icon, Loaded, Outdated, Pager, Tabs, Time } from "./ui.js";
 
 const ROWS = 50;
 const TABS = [["messages", "Messages"], ["partitions", "Partitions"], ["readers", "Clients"], ["settings", "Settings"]];
@@ -177,10 +177,11 @@ export function Stream({ at, session }) {
         ${!row.internal && html`${menu}<button type="button" class="main" data-new onClick=${() => setAsked("publish")}>
           <${Icon} name="plus" />Publish</button>`}
       </header>
-      ${row.problem && html`<p class="finding bad one"><${Icon} name="alert" />${row.problem}</p>`}
+      ${row.problem && html`<p class="finding bad one"><${Icon} name="alert" />${sentence(row.problem)}</p>`}
       <${Facts} row=${row} />
+      <${Outdated} partitions=${row.outdated} />
       <${Tabs} tabs=${TABS} chosen=${tab} href=${(key) => link("stream", { name: row.name, tab: key === "messages" ? "" : key })} />
-      ${tab === "messages" && html`<${Messages} key=${`${row.name}/${changes}`} at=${at} stream=${row} session=${session} />`}
+      ${tab === "messages" && html`<${Messages} key=${`${row.name}/${row.created}/${changes}`} at=${at} stream=${row} session=${session} />`}
       ${tab === "readers" && html`<${Readers} key=${row.name} at=${at} />`}
       ${onPartitions && html`<${Traffic} data=${data.traffic} />
         <${Partitions} data=${data} at=${at} name=${row.name} />`}

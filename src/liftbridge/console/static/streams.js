@@ -4,7 +4,7 @@ import { CreateStream } from "./forms.js";
 import { bytes, messageCount, plural, rate, short, whole } from "./format.js";
 import { html, useState } from "./lib.js";
 import { go, link } from "./route.js";
-import { Ago, Badge, Empty, Icon, Loaded, Pager, Search, Sort } from "./ui.js";
+import { Ago, Badge, Empty, Icon, Loaded, Outdated, Pager, Search, Sort } from "./ui.js";
 
 const ROWS = 50;
 
@@ -42,7 +42,7 @@ export function Streams({ at, session }) {
   const first = Number(at.first) || 0;
   const order = at.order || "name";
   const down = at.down === "1";
-  const url = path("streams", { search: at.search, order, down, internal: at.internal === "1", first, count: ROWS });
+  const url = path("streams", { search: at.search, order, down, internal: at.internal === "1", troubled: at.troubled === "1", first, count: ROWS });
   const state = useData(url, { every: 3000 });
   const change = (changes) => go("streams", { ...at, first: "", ...changes }, { replace: true });
   const sort = { order, down, onSort: (name, falling) => change({ order: name, down: falling }) };
@@ -55,8 +55,11 @@ export function Streams({ at, session }) {
         onSearch=${(search) => change({ search })} />
       <label class="check"><input type="checkbox" checked=${at.internal === "1"}
         onChange=${(event) => change({ internal: event.target.checked })} />Internal streams</label>
+      <label class="check"><input type="checkbox" checked=${at.troubled === "1"}
+        onChange=${(event) => change({ troubled: event.target.checked })} />Only with a problem</label>
     </div>
     <${Loaded} state=${state}>${(data) => html`
+      <${Outdated} partitions=${data.rows.reduce((sum, row) => sum + row.outdated, 0)} />
       <section class="card flush">
         ${data.found === 0
           ? html`<${Empty} title=${data.all ? "No stream matches the search" : "No streams yet"}>

@@ -1,5 +1,5 @@
 // Components that several pages share.
-import { ago, exact, moment, whole } from "./format.js";
+import { ago, exact, moment, plural, sentence, whole } from "./format.js";
 import { html, useEffect, useRef, useState } from "./lib.js";
 
 // SVG paths of the icons, on a 20 by 20 grid.
@@ -99,11 +99,24 @@ export function Loading({ children = "Loading …" }) {
   return html`<div class="loading" role="status"><span></span>${children}</div>`;
 }
 
-// Render the children once the data has loaded, and a spinner or the error until then.
+// Render the children once the data has loaded, and a spinner or the error until then. Stale data is greyed out below a
+// warning. The wrapper is always there, so that an open dialog keeps its input when the data becomes stale.
 export function Loaded({ state, children }) {
-  if (state.data) return children(state.data);
+  const { data, stale } = state;
+  if (data) {
+    return html`${stale && html`<p class="finding warn one outdated" role="alert"><${Icon} name="alert" /><span>
+        <strong>Out of date: this is the state at <${Time} at=${stale.time} />.</strong> ${sentence(stale.message)} ${stale.advice}</span></p>`}
+      <div class="loaded ${stale ? "stale" : ""}">${children(data)}</div>`;
+  }
   if (state.error) return html`<${Problem} error=${state.error} again=${state.reload} />`;
   return html`<${Loading} />`;
+}
+
+// Say that the counts of some partitions are the last that their leaders reported.
+export function Outdated({ partitions }) {
+  if (!partitions) return null;
+  return html`<p class="missing">No leader reports on ${plural(partitions, "partition")} now. The counts and sizes${" "}
+    include ${partitions === 1 ? "it" : "them"} as last reported.</p>`;
 }
 
 // A search field that calls `onSearch` when the user pauses typing.

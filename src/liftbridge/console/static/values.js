@@ -1,7 +1,7 @@
 // Displays a message value as text, as collapsible JSON, in hexadecimal, or decoded with the user's Protobuf
 // descriptors.
 import { path, post } from "./api.js";
-import { sentence } from "./change.js";
+import { sentence } from "./format.js";
 import { html, useEffect, useMemo, useState } from "./lib.js";
 import { Copy, Icon, save, notify } from "./ui.js";
 
