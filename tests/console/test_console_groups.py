@@ -33,6 +33,8 @@ def test_a_group_without_members_has_its_lag(console, billing):
             "member": None,
             "lost": 0,
             "skipped": [],
+            "held": None,
+            "held_seconds": None,
         }
     ]
     assert found["lags"]["lag"][-1] == 3

@@ -5,6 +5,7 @@ from datetime import timedelta
 import pytest
 import trio
 from virtual_cluster.calls import create, rpc, send_all
+from virtual_cluster.raw_rpc import open_call
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, form_quiet, wait_isr
 from virtual_cluster.steps import STREAM
@@ -118,6 +119,41 @@ async def test_compaction_is_no_loss(cluster):
         await trio.sleep(30)
         position = await progress(client)
         assert (position.lag < 19, position.lost) == (True, 0)
+
+
+@scenario
+async def test_description_has_the_batch_that_a_python_member_holds(cluster):
+    await form(cluster, 3)
+    async with cluster.client("s3") as client, cluster.client("s2") as operator, member(client) as consumer:
+        await consumer.batch(3, 5)
+        batch = await consumer.batch(4, 5)
+        assert [message.offset for message in batch] == [3, 4, 5, 6]
+        await trio.sleep(30)
+        position = await progress(operator)
+        assert (position.position, position.held) == (2, (3, 6))
+        assert 20 < position.held_seconds <= 31
+        await consumer.checkpoint()
+        await trio.sleep(10)
+        position = await progress(operator)
+        assert (position.position, position.held, position.held_seconds) == (6, None, None)
+
+
+@scenario
+async def test_operators_see_how_far_a_plain_member_has_come_within_one_read(cluster):
+    await form(cluster, 3)
+    async with cluster.client("s2") as operator:
+        for server in ("s1", "s3"):  # the leader, and another server
+            settings = {"groupId": server, "consumerId": "one", "streams": [STREAM], "maxUncommitted": 3}
+            async with open_call(server, "Consume", open=settings) as call:
+                while not (response := await call.receive()).records or response.records[0].offset < 3:
+                    await call.send(commit=response.id)
+                await trio.sleep(20)
+                position = await progress(operator, server)
+                last = response.records[-1].offset
+                assert (position.position, position.held) == (2, (3, last))
+                assert 20 <= position.held_seconds < 21
+                subscriptions = (await operator.cluster.readers(STREAM)).subscriptions
+                assert [(each.next, each.lag) for each in subscriptions if each.group == server] == [(6, 4)]
 
 
 @scenario

@@ -608,7 +608,7 @@ func (x ConsumeResponse_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ConsumeResponse_Kind.Descriptor instead.
 func (ConsumeResponse_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{59, 0}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{60, 0}
 }
 
 // Present means set by the client, even when the value is 0.
@@ -4994,6 +4994,7 @@ type ConsumeRequest struct {
 	Reads         []*PartitionRead `protobuf:"bytes,22,rep,name=reads,proto3" json:"reads,omitempty"`       // answers ASSIGNED, or says where a partition in `pause` continues
 	Released      []*PartitionName `protobuf:"bytes,23,rep,name=released,proto3" json:"released,omitempty"` // answers REVOKED
 	Cause         string           `protobuf:"bytes,24,opt,name=cause,proto3" json:"cause,omitempty"`       // why the client is about to close its side, for the server's log
+	Working       []*HeldRecords   `protobuf:"bytes,25,rep,name=working,proto3" json:"working,omitempty"`   // with `clock`: what the program is working on, for `group describe`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5119,6 +5120,81 @@ func (x *ConsumeRequest) GetCause() string {
 	return ""
 }
 
+func (x *ConsumeRequest) GetWorking() []*HeldRecords {
+	if x != nil {
+		return x.Working
+	}
+	return nil
+}
+
+type HeldRecords struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Stream        string                 `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	Partition     int32                  `protobuf:"varint,2,opt,name=partition,proto3" json:"partition,omitempty"`
+	First         int64                  `protobuf:"varint,3,opt,name=first,proto3" json:"first,omitempty"` // no unhandled record has a lower offset
+	Last          int64                  `protobuf:"varint,4,opt,name=last,proto3" json:"last,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HeldRecords) Reset() {
+	*x = HeldRecords{}
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HeldRecords) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HeldRecords) ProtoMessage() {}
+
+func (x *HeldRecords) ProtoReflect() protoreflect.Message {
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HeldRecords.ProtoReflect.Descriptor instead.
+func (*HeldRecords) Descriptor() ([]byte, []int) {
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *HeldRecords) GetStream() string {
+	if x != nil {
+		return x.Stream
+	}
+	return ""
+}
+
+func (x *HeldRecords) GetPartition() int32 {
+	if x != nil {
+		return x.Partition
+	}
+	return 0
+}
+
+func (x *HeldRecords) GetFirst() int64 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *HeldRecords) GetLast() int64 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
 type PartitionName struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Stream        string                 `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
@@ -5129,7 +5205,7 @@ type PartitionName struct {
 
 func (x *PartitionName) Reset() {
 	*x = PartitionName{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[54]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5141,7 +5217,7 @@ func (x *PartitionName) String() string {
 func (*PartitionName) ProtoMessage() {}
 
 func (x *PartitionName) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[54]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5154,7 +5230,7 @@ func (x *PartitionName) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionName.ProtoReflect.Descriptor instead.
 func (*PartitionName) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{54}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *PartitionName) GetStream() string {
@@ -5198,7 +5274,7 @@ type ConsumeOpen struct {
 
 func (x *ConsumeOpen) Reset() {
 	*x = ConsumeOpen{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[55]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5210,7 +5286,7 @@ func (x *ConsumeOpen) String() string {
 func (*ConsumeOpen) ProtoMessage() {}
 
 func (x *ConsumeOpen) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[55]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5223,7 +5299,7 @@ func (x *ConsumeOpen) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeOpen.ProtoReflect.Descriptor instead.
 func (*ConsumeOpen) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{55}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ConsumeOpen) GetGroupId() string {
@@ -5327,7 +5403,7 @@ type ConsumeSession struct {
 
 func (x *ConsumeSession) Reset() {
 	*x = ConsumeSession{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[56]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5339,7 +5415,7 @@ func (x *ConsumeSession) String() string {
 func (*ConsumeSession) ProtoMessage() {}
 
 func (x *ConsumeSession) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[56]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5352,7 +5428,7 @@ func (x *ConsumeSession) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeSession.ProtoReflect.Descriptor instead.
 func (*ConsumeSession) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{56}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ConsumeSession) GetInstance() string {
@@ -5418,7 +5494,7 @@ type PartitionRead struct {
 
 func (x *PartitionRead) Reset() {
 	*x = PartitionRead{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[57]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5430,7 +5506,7 @@ func (x *PartitionRead) String() string {
 func (*PartitionRead) ProtoMessage() {}
 
 func (x *PartitionRead) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[57]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5443,7 +5519,7 @@ func (x *PartitionRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionRead.ProtoReflect.Descriptor instead.
 func (*PartitionRead) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{57}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PartitionRead) GetStream() string {
@@ -5534,7 +5610,7 @@ type PartitionStart struct {
 
 func (x *PartitionStart) Reset() {
 	*x = PartitionStart{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[58]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5546,7 +5622,7 @@ func (x *PartitionStart) String() string {
 func (*PartitionStart) ProtoMessage() {}
 
 func (x *PartitionStart) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[58]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5559,7 +5635,7 @@ func (x *PartitionStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionStart.ProtoReflect.Descriptor instead.
 func (*PartitionStart) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{58}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *PartitionStart) GetStream() string {
@@ -5615,7 +5691,7 @@ type ConsumeResponse struct {
 
 func (x *ConsumeResponse) Reset() {
 	*x = ConsumeResponse{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[59]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5627,7 +5703,7 @@ func (x *ConsumeResponse) String() string {
 func (*ConsumeResponse) ProtoMessage() {}
 
 func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[59]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5640,7 +5716,7 @@ func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
 func (*ConsumeResponse) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{59}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ConsumeResponse) GetId() uint64 {
@@ -5803,7 +5879,7 @@ type ReportConsumerGroupCoordinatorRequest struct {
 
 func (x *ReportConsumerGroupCoordinatorRequest) Reset() {
 	*x = ReportConsumerGroupCoordinatorRequest{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[60]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5815,7 +5891,7 @@ func (x *ReportConsumerGroupCoordinatorRequest) String() string {
 func (*ReportConsumerGroupCoordinatorRequest) ProtoMessage() {}
 
 func (x *ReportConsumerGroupCoordinatorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[60]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5828,7 +5904,7 @@ func (x *ReportConsumerGroupCoordinatorRequest) ProtoReflect() protoreflect.Mess
 
 // Deprecated: Use ReportConsumerGroupCoordinatorRequest.ProtoReflect.Descriptor instead.
 func (*ReportConsumerGroupCoordinatorRequest) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{60}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ReportConsumerGroupCoordinatorRequest) GetGroupId() string {
@@ -5874,7 +5950,7 @@ type ReportConsumerGroupCoordinatorResponse struct {
 
 func (x *ReportConsumerGroupCoordinatorResponse) Reset() {
 	*x = ReportConsumerGroupCoordinatorResponse{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[61]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5886,7 +5962,7 @@ func (x *ReportConsumerGroupCoordinatorResponse) String() string {
 func (*ReportConsumerGroupCoordinatorResponse) ProtoMessage() {}
 
 func (x *ReportConsumerGroupCoordinatorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[61]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5899,7 +5975,7 @@ func (x *ReportConsumerGroupCoordinatorResponse) ProtoReflect() protoreflect.Mes
 
 // Deprecated: Use ReportConsumerGroupCoordinatorResponse.ProtoReflect.Descriptor instead.
 func (*ReportConsumerGroupCoordinatorResponse) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{61}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{62}
 }
 
 // The value of a message in the stream __activity. Exactly the detail that op names is set.
@@ -5922,7 +5998,7 @@ type ActivityStreamEvent struct {
 
 func (x *ActivityStreamEvent) Reset() {
 	*x = ActivityStreamEvent{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[62]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5934,7 +6010,7 @@ func (x *ActivityStreamEvent) String() string {
 func (*ActivityStreamEvent) ProtoMessage() {}
 
 func (x *ActivityStreamEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[62]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5947,7 +6023,7 @@ func (x *ActivityStreamEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ActivityStreamEvent.ProtoReflect.Descriptor instead.
 func (*ActivityStreamEvent) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{62}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *ActivityStreamEvent) GetId() uint64 {
@@ -6037,7 +6113,7 @@ type CreateStreamOp struct {
 
 func (x *CreateStreamOp) Reset() {
 	*x = CreateStreamOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[63]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6049,7 +6125,7 @@ func (x *CreateStreamOp) String() string {
 func (*CreateStreamOp) ProtoMessage() {}
 
 func (x *CreateStreamOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[63]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6062,7 +6138,7 @@ func (x *CreateStreamOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamOp.ProtoReflect.Descriptor instead.
 func (*CreateStreamOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{63}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *CreateStreamOp) GetStream() string {
@@ -6088,7 +6164,7 @@ type DeleteStreamOp struct {
 
 func (x *DeleteStreamOp) Reset() {
 	*x = DeleteStreamOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[64]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6100,7 +6176,7 @@ func (x *DeleteStreamOp) String() string {
 func (*DeleteStreamOp) ProtoMessage() {}
 
 func (x *DeleteStreamOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[64]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6113,7 +6189,7 @@ func (x *DeleteStreamOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamOp.ProtoReflect.Descriptor instead.
 func (*DeleteStreamOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{64}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *DeleteStreamOp) GetStream() string {
@@ -6134,7 +6210,7 @@ type PauseStreamOp struct {
 
 func (x *PauseStreamOp) Reset() {
 	*x = PauseStreamOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[65]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6146,7 +6222,7 @@ func (x *PauseStreamOp) String() string {
 func (*PauseStreamOp) ProtoMessage() {}
 
 func (x *PauseStreamOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[65]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6159,7 +6235,7 @@ func (x *PauseStreamOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PauseStreamOp.ProtoReflect.Descriptor instead.
 func (*PauseStreamOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{65}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *PauseStreamOp) GetStream() string {
@@ -6193,7 +6269,7 @@ type ResumeStreamOp struct {
 
 func (x *ResumeStreamOp) Reset() {
 	*x = ResumeStreamOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[66]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6205,7 +6281,7 @@ func (x *ResumeStreamOp) String() string {
 func (*ResumeStreamOp) ProtoMessage() {}
 
 func (x *ResumeStreamOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[66]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6218,7 +6294,7 @@ func (x *ResumeStreamOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResumeStreamOp.ProtoReflect.Descriptor instead.
 func (*ResumeStreamOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{66}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ResumeStreamOp) GetStream() string {
@@ -6246,7 +6322,7 @@ type SetStreamReadonlyOp struct {
 
 func (x *SetStreamReadonlyOp) Reset() {
 	*x = SetStreamReadonlyOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[67]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6258,7 +6334,7 @@ func (x *SetStreamReadonlyOp) String() string {
 func (*SetStreamReadonlyOp) ProtoMessage() {}
 
 func (x *SetStreamReadonlyOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[67]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6271,7 +6347,7 @@ func (x *SetStreamReadonlyOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetStreamReadonlyOp.ProtoReflect.Descriptor instead.
 func (*SetStreamReadonlyOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{67}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *SetStreamReadonlyOp) GetStream() string {
@@ -6306,7 +6382,7 @@ type PurgeStreamOp struct {
 
 func (x *PurgeStreamOp) Reset() {
 	*x = PurgeStreamOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[68]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6318,7 +6394,7 @@ func (x *PurgeStreamOp) String() string {
 func (*PurgeStreamOp) ProtoMessage() {}
 
 func (x *PurgeStreamOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[68]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6331,7 +6407,7 @@ func (x *PurgeStreamOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeStreamOp.ProtoReflect.Descriptor instead.
 func (*PurgeStreamOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{68}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *PurgeStreamOp) GetStream() string {
@@ -6369,7 +6445,7 @@ type EditStreamOp struct {
 
 func (x *EditStreamOp) Reset() {
 	*x = EditStreamOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[69]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6381,7 +6457,7 @@ func (x *EditStreamOp) String() string {
 func (*EditStreamOp) ProtoMessage() {}
 
 func (x *EditStreamOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[69]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6394,7 +6470,7 @@ func (x *EditStreamOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EditStreamOp.ProtoReflect.Descriptor instead.
 func (*EditStreamOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{69}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *EditStreamOp) GetStream() string {
@@ -6443,7 +6519,7 @@ type JoinConsumerGroupOp struct {
 
 func (x *JoinConsumerGroupOp) Reset() {
 	*x = JoinConsumerGroupOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[70]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6455,7 +6531,7 @@ func (x *JoinConsumerGroupOp) String() string {
 func (*JoinConsumerGroupOp) ProtoMessage() {}
 
 func (x *JoinConsumerGroupOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[70]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6468,7 +6544,7 @@ func (x *JoinConsumerGroupOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinConsumerGroupOp.ProtoReflect.Descriptor instead.
 func (*JoinConsumerGroupOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{70}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *JoinConsumerGroupOp) GetGroupId() string {
@@ -6503,7 +6579,7 @@ type LeaveConsumerGroupOp struct {
 
 func (x *LeaveConsumerGroupOp) Reset() {
 	*x = LeaveConsumerGroupOp{}
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[71]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6515,7 +6591,7 @@ func (x *LeaveConsumerGroupOp) String() string {
 func (*LeaveConsumerGroupOp) ProtoMessage() {}
 
 func (x *LeaveConsumerGroupOp) ProtoReflect() protoreflect.Message {
-	mi := &file_liftbridge_sdk_api_proto_msgTypes[71]
+	mi := &file_liftbridge_sdk_api_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6528,7 +6604,7 @@ func (x *LeaveConsumerGroupOp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaveConsumerGroupOp.ProtoReflect.Descriptor instead.
 func (*LeaveConsumerGroupOp) Descriptor() ([]byte, []int) {
-	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{71}
+	return file_liftbridge_sdk_api_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *LeaveConsumerGroupOp) GetGroupId() string {
@@ -7008,7 +7084,7 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"incomplete\x18\xeb\a \x01(\bR\n" +
 	"incomplete\x12#\n" +
 	"\fstartsStored\x18\xec\a \x01(\bR\fstartsStored\x12#\n" +
-	"\fstartPending\x18\xed\a \x01(\bR\fstartPending\"\xab\x04\n" +
+	"\fstartPending\x18\xed\a \x01(\bR\fstartPending\"\xe2\x04\n" +
 	"\x0eConsumeRequest\x12/\n" +
 	"\x04open\x18\x01 \x01(\v2\x1b.liftbridge.sdk.ConsumeOpenR\x04open\x12\x1a\n" +
 	"\x06commit\x18\x02 \x01(\x04B\x020\x01R\x06commit\x126\n" +
@@ -7022,7 +7098,13 @@ const file_liftbridge_sdk_api_proto_rawDesc = "" +
 	"\x06credit\x18\x15 \x01(\x04R\x06credit\x123\n" +
 	"\x05reads\x18\x16 \x03(\v2\x1d.liftbridge.sdk.PartitionReadR\x05reads\x129\n" +
 	"\breleased\x18\x17 \x03(\v2\x1d.liftbridge.sdk.PartitionNameR\breleased\x12\x14\n" +
-	"\x05cause\x18\x18 \x01(\tR\x05cause\"E\n" +
+	"\x05cause\x18\x18 \x01(\tR\x05cause\x125\n" +
+	"\aworking\x18\x19 \x03(\v2\x1b.liftbridge.sdk.HeldRecordsR\aworking\"u\n" +
+	"\vHeldRecords\x12\x16\n" +
+	"\x06stream\x18\x01 \x01(\tR\x06stream\x12\x1c\n" +
+	"\tpartition\x18\x02 \x01(\x05R\tpartition\x12\x18\n" +
+	"\x05first\x18\x03 \x01(\x03B\x020\x01R\x05first\x12\x16\n" +
+	"\x04last\x18\x04 \x01(\x03B\x020\x01R\x04last\"E\n" +
 	"\rPartitionName\x12\x16\n" +
 	"\x06stream\x18\x01 \x01(\tR\x06stream\x12\x1c\n" +
 	"\tpartition\x18\x02 \x01(\x05R\tpartition\"\x87\x04\n" +
@@ -7252,7 +7334,7 @@ func file_liftbridge_sdk_api_proto_rawDescGZIP() []byte {
 }
 
 var file_liftbridge_sdk_api_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_liftbridge_sdk_api_proto_msgTypes = make([]protoimpl.MessageInfo, 81)
+var file_liftbridge_sdk_api_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
 var file_liftbridge_sdk_api_proto_goTypes = []any{
 	(StartPosition)(0),                             // 0: liftbridge.sdk.StartPosition
 	(StopPosition)(0),                              // 1: liftbridge.sdk.StopPosition
@@ -7318,33 +7400,34 @@ var file_liftbridge_sdk_api_proto_goTypes = []any{
 	(*PartitionAssignment)(nil),                    // 61: liftbridge.sdk.PartitionAssignment
 	(*FetchConsumerGroupAssignmentsResponse)(nil),  // 62: liftbridge.sdk.FetchConsumerGroupAssignmentsResponse
 	(*ConsumeRequest)(nil),                         // 63: liftbridge.sdk.ConsumeRequest
-	(*PartitionName)(nil),                          // 64: liftbridge.sdk.PartitionName
-	(*ConsumeOpen)(nil),                            // 65: liftbridge.sdk.ConsumeOpen
-	(*ConsumeSession)(nil),                         // 66: liftbridge.sdk.ConsumeSession
-	(*PartitionRead)(nil),                          // 67: liftbridge.sdk.PartitionRead
-	(*PartitionStart)(nil),                         // 68: liftbridge.sdk.PartitionStart
-	(*ConsumeResponse)(nil),                        // 69: liftbridge.sdk.ConsumeResponse
-	(*ReportConsumerGroupCoordinatorRequest)(nil),  // 70: liftbridge.sdk.ReportConsumerGroupCoordinatorRequest
-	(*ReportConsumerGroupCoordinatorResponse)(nil), // 71: liftbridge.sdk.ReportConsumerGroupCoordinatorResponse
-	(*ActivityStreamEvent)(nil),                    // 72: liftbridge.sdk.ActivityStreamEvent
-	(*CreateStreamOp)(nil),                         // 73: liftbridge.sdk.CreateStreamOp
-	(*DeleteStreamOp)(nil),                         // 74: liftbridge.sdk.DeleteStreamOp
-	(*PauseStreamOp)(nil),                          // 75: liftbridge.sdk.PauseStreamOp
-	(*ResumeStreamOp)(nil),                         // 76: liftbridge.sdk.ResumeStreamOp
-	(*SetStreamReadonlyOp)(nil),                    // 77: liftbridge.sdk.SetStreamReadonlyOp
-	(*PurgeStreamOp)(nil),                          // 78: liftbridge.sdk.PurgeStreamOp
-	(*EditStreamOp)(nil),                           // 79: liftbridge.sdk.EditStreamOp
-	(*JoinConsumerGroupOp)(nil),                    // 80: liftbridge.sdk.JoinConsumerGroupOp
-	(*LeaveConsumerGroupOp)(nil),                   // 81: liftbridge.sdk.LeaveConsumerGroupOp
-	nil,                                            // 82: liftbridge.sdk.SubscribeRequest.HeadersEntry
-	nil,                                            // 83: liftbridge.sdk.StreamMetadata.PartitionsEntry
-	nil,                                            // 84: liftbridge.sdk.PublishRequest.HeadersEntry
-	nil,                                            // 85: liftbridge.sdk.BatchMessage.HeadersEntry
-	nil,                                            // 86: liftbridge.sdk.Event.HeadersEntry
-	nil,                                            // 87: liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
-	nil,                                            // 88: liftbridge.sdk.Message.HeadersEntry
-	nil,                                            // 89: liftbridge.sdk.Record.HeadersEntry
-	nil,                                            // 90: liftbridge.sdk.ConsumeOpen.HeadersEntry
+	(*HeldRecords)(nil),                            // 64: liftbridge.sdk.HeldRecords
+	(*PartitionName)(nil),                          // 65: liftbridge.sdk.PartitionName
+	(*ConsumeOpen)(nil),                            // 66: liftbridge.sdk.ConsumeOpen
+	(*ConsumeSession)(nil),                         // 67: liftbridge.sdk.ConsumeSession
+	(*PartitionRead)(nil),                          // 68: liftbridge.sdk.PartitionRead
+	(*PartitionStart)(nil),                         // 69: liftbridge.sdk.PartitionStart
+	(*ConsumeResponse)(nil),                        // 70: liftbridge.sdk.ConsumeResponse
+	(*ReportConsumerGroupCoordinatorRequest)(nil),  // 71: liftbridge.sdk.ReportConsumerGroupCoordinatorRequest
+	(*ReportConsumerGroupCoordinatorResponse)(nil), // 72: liftbridge.sdk.ReportConsumerGroupCoordinatorResponse
+	(*ActivityStreamEvent)(nil),                    // 73: liftbridge.sdk.ActivityStreamEvent
+	(*CreateStreamOp)(nil),                         // 74: liftbridge.sdk.CreateStreamOp
+	(*DeleteStreamOp)(nil),                         // 75: liftbridge.sdk.DeleteStreamOp
+	(*PauseStreamOp)(nil),                          // 76: liftbridge.sdk.PauseStreamOp
+	(*ResumeStreamOp)(nil),                         // 77: liftbridge.sdk.ResumeStreamOp
+	(*SetStreamReadonlyOp)(nil),                    // 78: liftbridge.sdk.SetStreamReadonlyOp
+	(*PurgeStreamOp)(nil),                          // 79: liftbridge.sdk.PurgeStreamOp
+	(*EditStreamOp)(nil),                           // 80: liftbridge.sdk.EditStreamOp
+	(*JoinConsumerGroupOp)(nil),                    // 81: liftbridge.sdk.JoinConsumerGroupOp
+	(*LeaveConsumerGroupOp)(nil),                   // 82: liftbridge.sdk.LeaveConsumerGroupOp
+	nil,                                            // 83: liftbridge.sdk.SubscribeRequest.HeadersEntry
+	nil,                                            // 84: liftbridge.sdk.StreamMetadata.PartitionsEntry
+	nil,                                            // 85: liftbridge.sdk.PublishRequest.HeadersEntry
+	nil,                                            // 86: liftbridge.sdk.BatchMessage.HeadersEntry
+	nil,                                            // 87: liftbridge.sdk.Event.HeadersEntry
+	nil,                                            // 88: liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
+	nil,                                            // 89: liftbridge.sdk.Message.HeadersEntry
+	nil,                                            // 90: liftbridge.sdk.Record.HeadersEntry
+	nil,                                            // 91: liftbridge.sdk.ConsumeOpen.HeadersEntry
 }
 var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	10,  // 0: liftbridge.sdk.CreateStreamRequest.retentionMaxBytes:type_name -> liftbridge.sdk.NullableInt64
@@ -7371,18 +7454,18 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	0,   // 21: liftbridge.sdk.SubscribeRequest.startPosition:type_name -> liftbridge.sdk.StartPosition
 	1,   // 22: liftbridge.sdk.SubscribeRequest.stopPosition:type_name -> liftbridge.sdk.StopPosition
 	21,  // 23: liftbridge.sdk.SubscribeRequest.consumer:type_name -> liftbridge.sdk.Consumer
-	82,  // 24: liftbridge.sdk.SubscribeRequest.headers:type_name -> liftbridge.sdk.SubscribeRequest.HeadersEntry
+	83,  // 24: liftbridge.sdk.SubscribeRequest.headers:type_name -> liftbridge.sdk.SubscribeRequest.HeadersEntry
 	27,  // 25: liftbridge.sdk.FetchMetadataResponse.brokers:type_name -> liftbridge.sdk.Broker
 	28,  // 26: liftbridge.sdk.FetchMetadataResponse.streamMetadata:type_name -> liftbridge.sdk.StreamMetadata
 	29,  // 27: liftbridge.sdk.FetchMetadataResponse.groupMetadata:type_name -> liftbridge.sdk.ConsumerGroupMetadata
 	31,  // 28: liftbridge.sdk.FetchPartitionMetadataResponse.metadata:type_name -> liftbridge.sdk.PartitionMetadata
 	4,   // 29: liftbridge.sdk.StreamMetadata.error:type_name -> liftbridge.sdk.StreamMetadata.Error
-	83,  // 30: liftbridge.sdk.StreamMetadata.partitions:type_name -> liftbridge.sdk.StreamMetadata.PartitionsEntry
+	84,  // 30: liftbridge.sdk.StreamMetadata.partitions:type_name -> liftbridge.sdk.StreamMetadata.PartitionsEntry
 	5,   // 31: liftbridge.sdk.ConsumerGroupMetadata.error:type_name -> liftbridge.sdk.ConsumerGroupMetadata.Error
 	30,  // 32: liftbridge.sdk.PartitionMetadata.messagesReceivedTimestamps:type_name -> liftbridge.sdk.PartitionEventTimestamps
 	30,  // 33: liftbridge.sdk.PartitionMetadata.pauseTimestamps:type_name -> liftbridge.sdk.PartitionEventTimestamps
 	30,  // 34: liftbridge.sdk.PartitionMetadata.readonlyTimestamps:type_name -> liftbridge.sdk.PartitionEventTimestamps
-	84,  // 35: liftbridge.sdk.PublishRequest.headers:type_name -> liftbridge.sdk.PublishRequest.HeadersEntry
+	85,  // 35: liftbridge.sdk.PublishRequest.headers:type_name -> liftbridge.sdk.PublishRequest.HeadersEntry
 	2,   // 36: liftbridge.sdk.PublishRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	7,   // 37: liftbridge.sdk.PublishAsyncError.code:type_name -> liftbridge.sdk.PublishAsyncError.Code
 	50,  // 38: liftbridge.sdk.PublishResponse.ack:type_name -> liftbridge.sdk.Ack
@@ -7390,7 +7473,7 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	35,  // 40: liftbridge.sdk.PublishResponse.delay:type_name -> liftbridge.sdk.PublishDelay
 	2,   // 41: liftbridge.sdk.PublishBatchRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	38,  // 42: liftbridge.sdk.PublishBatchRequest.messages:type_name -> liftbridge.sdk.BatchMessage
-	85,  // 43: liftbridge.sdk.BatchMessage.headers:type_name -> liftbridge.sdk.BatchMessage.HeadersEntry
+	86,  // 43: liftbridge.sdk.BatchMessage.headers:type_name -> liftbridge.sdk.BatchMessage.HeadersEntry
 	50,  // 44: liftbridge.sdk.PublishBatchResponse.ack:type_name -> liftbridge.sdk.Ack
 	33,  // 45: liftbridge.sdk.PublishBatchResponse.error:type_name -> liftbridge.sdk.PublishAsyncError
 	40,  // 46: liftbridge.sdk.PublishBatchResponse.refusals:type_name -> liftbridge.sdk.BatchRefusal
@@ -7398,18 +7481,18 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	33,  // 48: liftbridge.sdk.BatchRefusal.error:type_name -> liftbridge.sdk.PublishAsyncError
 	2,   // 49: liftbridge.sdk.AppendRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	42,  // 50: liftbridge.sdk.AppendRequest.events:type_name -> liftbridge.sdk.Event
-	86,  // 51: liftbridge.sdk.Event.headers:type_name -> liftbridge.sdk.Event.HeadersEntry
+	87,  // 51: liftbridge.sdk.Event.headers:type_name -> liftbridge.sdk.Event.HeadersEntry
 	47,  // 52: liftbridge.sdk.FetchKeyResponse.messages:type_name -> liftbridge.sdk.Message
 	10,  // 53: liftbridge.sdk.FetchKeyResponse.next:type_name -> liftbridge.sdk.NullableInt64
 	12,  // 54: liftbridge.sdk.FetchKeyResponse.truncated:type_name -> liftbridge.sdk.NullableBool
-	87,  // 55: liftbridge.sdk.PublishToSubjectRequest.headers:type_name -> liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
+	88,  // 55: liftbridge.sdk.PublishToSubjectRequest.headers:type_name -> liftbridge.sdk.PublishToSubjectRequest.HeadersEntry
 	2,   // 56: liftbridge.sdk.PublishToSubjectRequest.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	50,  // 57: liftbridge.sdk.PublishToSubjectResponse.ack:type_name -> liftbridge.sdk.Ack
-	88,  // 58: liftbridge.sdk.Message.headers:type_name -> liftbridge.sdk.Message.HeadersEntry
+	89,  // 58: liftbridge.sdk.Message.headers:type_name -> liftbridge.sdk.Message.HeadersEntry
 	2,   // 59: liftbridge.sdk.Message.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	42,  // 60: liftbridge.sdk.Message.events:type_name -> liftbridge.sdk.Event
 	49,  // 61: liftbridge.sdk.RecordBatch.records:type_name -> liftbridge.sdk.Record
-	89,  // 62: liftbridge.sdk.Record.headers:type_name -> liftbridge.sdk.Record.HeadersEntry
+	90,  // 62: liftbridge.sdk.Record.headers:type_name -> liftbridge.sdk.Record.HeadersEntry
 	2,   // 63: liftbridge.sdk.Ack.ackPolicy:type_name -> liftbridge.sdk.AckPolicy
 	8,   // 64: liftbridge.sdk.Ack.ackError:type_name -> liftbridge.sdk.Ack.Error
 	60,  // 65: liftbridge.sdk.FetchConsumerGroupAssignmentsRequest.start:type_name -> liftbridge.sdk.GroupStart
@@ -7417,80 +7500,81 @@ var file_liftbridge_sdk_api_proto_depIdxs = []int32{
 	0,   // 67: liftbridge.sdk.GroupStart.position:type_name -> liftbridge.sdk.StartPosition
 	61,  // 68: liftbridge.sdk.FetchConsumerGroupAssignmentsResponse.assignments:type_name -> liftbridge.sdk.PartitionAssignment
 	61,  // 69: liftbridge.sdk.FetchConsumerGroupAssignmentsResponse.revoked:type_name -> liftbridge.sdk.PartitionAssignment
-	65,  // 70: liftbridge.sdk.ConsumeRequest.open:type_name -> liftbridge.sdk.ConsumeOpen
-	68,  // 71: liftbridge.sdk.ConsumeRequest.starts:type_name -> liftbridge.sdk.PartitionStart
-	68,  // 72: liftbridge.sdk.ConsumeRequest.positions:type_name -> liftbridge.sdk.PartitionStart
-	64,  // 73: liftbridge.sdk.ConsumeRequest.pause:type_name -> liftbridge.sdk.PartitionName
-	64,  // 74: liftbridge.sdk.ConsumeRequest.resume:type_name -> liftbridge.sdk.PartitionName
-	67,  // 75: liftbridge.sdk.ConsumeRequest.reads:type_name -> liftbridge.sdk.PartitionRead
-	64,  // 76: liftbridge.sdk.ConsumeRequest.released:type_name -> liftbridge.sdk.PartitionName
-	60,  // 77: liftbridge.sdk.ConsumeOpen.start:type_name -> liftbridge.sdk.GroupStart
-	90,  // 78: liftbridge.sdk.ConsumeOpen.headers:type_name -> liftbridge.sdk.ConsumeOpen.HeadersEntry
-	66,  // 79: liftbridge.sdk.ConsumeOpen.session:type_name -> liftbridge.sdk.ConsumeSession
-	67,  // 80: liftbridge.sdk.ConsumeSession.held:type_name -> liftbridge.sdk.PartitionRead
-	1,   // 81: liftbridge.sdk.PartitionRead.stopPosition:type_name -> liftbridge.sdk.StopPosition
-	9,   // 82: liftbridge.sdk.ConsumeResponse.kind:type_name -> liftbridge.sdk.ConsumeResponse.Kind
-	64,  // 83: liftbridge.sdk.ConsumeResponse.lost:type_name -> liftbridge.sdk.PartitionName
-	49,  // 84: liftbridge.sdk.ConsumeResponse.records:type_name -> liftbridge.sdk.Record
-	62,  // 85: liftbridge.sdk.ConsumeResponse.assignment:type_name -> liftbridge.sdk.FetchConsumerGroupAssignmentsResponse
-	3,   // 86: liftbridge.sdk.ActivityStreamEvent.op:type_name -> liftbridge.sdk.ActivityStreamOp
-	73,  // 87: liftbridge.sdk.ActivityStreamEvent.createStreamOp:type_name -> liftbridge.sdk.CreateStreamOp
-	74,  // 88: liftbridge.sdk.ActivityStreamEvent.deleteStreamOp:type_name -> liftbridge.sdk.DeleteStreamOp
-	75,  // 89: liftbridge.sdk.ActivityStreamEvent.pauseStreamOp:type_name -> liftbridge.sdk.PauseStreamOp
-	76,  // 90: liftbridge.sdk.ActivityStreamEvent.resumeStreamOp:type_name -> liftbridge.sdk.ResumeStreamOp
-	77,  // 91: liftbridge.sdk.ActivityStreamEvent.setStreamReadonlyOp:type_name -> liftbridge.sdk.SetStreamReadonlyOp
-	80,  // 92: liftbridge.sdk.ActivityStreamEvent.joinConsumerGroupOp:type_name -> liftbridge.sdk.JoinConsumerGroupOp
-	81,  // 93: liftbridge.sdk.ActivityStreamEvent.leaveConsumerGroupOp:type_name -> liftbridge.sdk.LeaveConsumerGroupOp
-	78,  // 94: liftbridge.sdk.ActivityStreamEvent.purgeStreamOp:type_name -> liftbridge.sdk.PurgeStreamOp
-	79,  // 95: liftbridge.sdk.ActivityStreamEvent.editStreamOp:type_name -> liftbridge.sdk.EditStreamOp
-	31,  // 96: liftbridge.sdk.StreamMetadata.PartitionsEntry.value:type_name -> liftbridge.sdk.PartitionMetadata
-	13,  // 97: liftbridge.sdk.API.CreateStream:input_type -> liftbridge.sdk.CreateStreamRequest
-	15,  // 98: liftbridge.sdk.API.DeleteStream:input_type -> liftbridge.sdk.DeleteStreamRequest
-	17,  // 99: liftbridge.sdk.API.PauseStream:input_type -> liftbridge.sdk.PauseStreamRequest
-	19,  // 100: liftbridge.sdk.API.SetStreamReadonly:input_type -> liftbridge.sdk.SetStreamReadonlyRequest
-	22,  // 101: liftbridge.sdk.API.Subscribe:input_type -> liftbridge.sdk.SubscribeRequest
-	23,  // 102: liftbridge.sdk.API.FetchMetadata:input_type -> liftbridge.sdk.FetchMetadataRequest
-	25,  // 103: liftbridge.sdk.API.FetchPartitionMetadata:input_type -> liftbridge.sdk.FetchPartitionMetadataRequest
-	32,  // 104: liftbridge.sdk.API.Publish:input_type -> liftbridge.sdk.PublishRequest
-	32,  // 105: liftbridge.sdk.API.PublishAsync:input_type -> liftbridge.sdk.PublishRequest
-	45,  // 106: liftbridge.sdk.API.PublishToSubject:input_type -> liftbridge.sdk.PublishToSubjectRequest
-	51,  // 107: liftbridge.sdk.API.SetCursor:input_type -> liftbridge.sdk.SetCursorRequest
-	53,  // 108: liftbridge.sdk.API.FetchCursor:input_type -> liftbridge.sdk.FetchCursorRequest
-	55,  // 109: liftbridge.sdk.API.JoinConsumerGroup:input_type -> liftbridge.sdk.JoinConsumerGroupRequest
-	57,  // 110: liftbridge.sdk.API.LeaveConsumerGroup:input_type -> liftbridge.sdk.LeaveConsumerGroupRequest
-	59,  // 111: liftbridge.sdk.API.FetchConsumerGroupAssignments:input_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsRequest
-	70,  // 112: liftbridge.sdk.API.ReportConsumerGroupCoordinator:input_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorRequest
-	41,  // 113: liftbridge.sdk.API.Append:input_type -> liftbridge.sdk.AppendRequest
-	43,  // 114: liftbridge.sdk.API.FetchKey:input_type -> liftbridge.sdk.FetchKeyRequest
-	36,  // 115: liftbridge.sdk.API.PublishBatches:input_type -> liftbridge.sdk.PublishBatchRequest
-	22,  // 116: liftbridge.sdk.API.SubscribeBatches:input_type -> liftbridge.sdk.SubscribeRequest
-	63,  // 117: liftbridge.sdk.API.Consume:input_type -> liftbridge.sdk.ConsumeRequest
-	14,  // 118: liftbridge.sdk.API.CreateStream:output_type -> liftbridge.sdk.CreateStreamResponse
-	16,  // 119: liftbridge.sdk.API.DeleteStream:output_type -> liftbridge.sdk.DeleteStreamResponse
-	18,  // 120: liftbridge.sdk.API.PauseStream:output_type -> liftbridge.sdk.PauseStreamResponse
-	20,  // 121: liftbridge.sdk.API.SetStreamReadonly:output_type -> liftbridge.sdk.SetStreamReadonlyResponse
-	47,  // 122: liftbridge.sdk.API.Subscribe:output_type -> liftbridge.sdk.Message
-	24,  // 123: liftbridge.sdk.API.FetchMetadata:output_type -> liftbridge.sdk.FetchMetadataResponse
-	26,  // 124: liftbridge.sdk.API.FetchPartitionMetadata:output_type -> liftbridge.sdk.FetchPartitionMetadataResponse
-	34,  // 125: liftbridge.sdk.API.Publish:output_type -> liftbridge.sdk.PublishResponse
-	34,  // 126: liftbridge.sdk.API.PublishAsync:output_type -> liftbridge.sdk.PublishResponse
-	46,  // 127: liftbridge.sdk.API.PublishToSubject:output_type -> liftbridge.sdk.PublishToSubjectResponse
-	52,  // 128: liftbridge.sdk.API.SetCursor:output_type -> liftbridge.sdk.SetCursorResponse
-	54,  // 129: liftbridge.sdk.API.FetchCursor:output_type -> liftbridge.sdk.FetchCursorResponse
-	56,  // 130: liftbridge.sdk.API.JoinConsumerGroup:output_type -> liftbridge.sdk.JoinConsumerGroupResponse
-	58,  // 131: liftbridge.sdk.API.LeaveConsumerGroup:output_type -> liftbridge.sdk.LeaveConsumerGroupResponse
-	62,  // 132: liftbridge.sdk.API.FetchConsumerGroupAssignments:output_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsResponse
-	71,  // 133: liftbridge.sdk.API.ReportConsumerGroupCoordinator:output_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorResponse
-	34,  // 134: liftbridge.sdk.API.Append:output_type -> liftbridge.sdk.PublishResponse
-	44,  // 135: liftbridge.sdk.API.FetchKey:output_type -> liftbridge.sdk.FetchKeyResponse
-	39,  // 136: liftbridge.sdk.API.PublishBatches:output_type -> liftbridge.sdk.PublishBatchResponse
-	48,  // 137: liftbridge.sdk.API.SubscribeBatches:output_type -> liftbridge.sdk.RecordBatch
-	69,  // 138: liftbridge.sdk.API.Consume:output_type -> liftbridge.sdk.ConsumeResponse
-	118, // [118:139] is the sub-list for method output_type
-	97,  // [97:118] is the sub-list for method input_type
-	97,  // [97:97] is the sub-list for extension type_name
-	97,  // [97:97] is the sub-list for extension extendee
-	0,   // [0:97] is the sub-list for field type_name
+	66,  // 70: liftbridge.sdk.ConsumeRequest.open:type_name -> liftbridge.sdk.ConsumeOpen
+	69,  // 71: liftbridge.sdk.ConsumeRequest.starts:type_name -> liftbridge.sdk.PartitionStart
+	69,  // 72: liftbridge.sdk.ConsumeRequest.positions:type_name -> liftbridge.sdk.PartitionStart
+	65,  // 73: liftbridge.sdk.ConsumeRequest.pause:type_name -> liftbridge.sdk.PartitionName
+	65,  // 74: liftbridge.sdk.ConsumeRequest.resume:type_name -> liftbridge.sdk.PartitionName
+	68,  // 75: liftbridge.sdk.ConsumeRequest.reads:type_name -> liftbridge.sdk.PartitionRead
+	65,  // 76: liftbridge.sdk.ConsumeRequest.released:type_name -> liftbridge.sdk.PartitionName
+	64,  // 77: liftbridge.sdk.ConsumeRequest.working:type_name -> liftbridge.sdk.HeldRecords
+	60,  // 78: liftbridge.sdk.ConsumeOpen.start:type_name -> liftbridge.sdk.GroupStart
+	91,  // 79: liftbridge.sdk.ConsumeOpen.headers:type_name -> liftbridge.sdk.ConsumeOpen.HeadersEntry
+	67,  // 80: liftbridge.sdk.ConsumeOpen.session:type_name -> liftbridge.sdk.ConsumeSession
+	68,  // 81: liftbridge.sdk.ConsumeSession.held:type_name -> liftbridge.sdk.PartitionRead
+	1,   // 82: liftbridge.sdk.PartitionRead.stopPosition:type_name -> liftbridge.sdk.StopPosition
+	9,   // 83: liftbridge.sdk.ConsumeResponse.kind:type_name -> liftbridge.sdk.ConsumeResponse.Kind
+	65,  // 84: liftbridge.sdk.ConsumeResponse.lost:type_name -> liftbridge.sdk.PartitionName
+	49,  // 85: liftbridge.sdk.ConsumeResponse.records:type_name -> liftbridge.sdk.Record
+	62,  // 86: liftbridge.sdk.ConsumeResponse.assignment:type_name -> liftbridge.sdk.FetchConsumerGroupAssignmentsResponse
+	3,   // 87: liftbridge.sdk.ActivityStreamEvent.op:type_name -> liftbridge.sdk.ActivityStreamOp
+	74,  // 88: liftbridge.sdk.ActivityStreamEvent.createStreamOp:type_name -> liftbridge.sdk.CreateStreamOp
+	75,  // 89: liftbridge.sdk.ActivityStreamEvent.deleteStreamOp:type_name -> liftbridge.sdk.DeleteStreamOp
+	76,  // 90: liftbridge.sdk.ActivityStreamEvent.pauseStreamOp:type_name -> liftbridge.sdk.PauseStreamOp
+	77,  // 91: liftbridge.sdk.ActivityStreamEvent.resumeStreamOp:type_name -> liftbridge.sdk.ResumeStreamOp
+	78,  // 92: liftbridge.sdk.ActivityStreamEvent.setStreamReadonlyOp:type_name -> liftbridge.sdk.SetStreamReadonlyOp
+	81,  // 93: liftbridge.sdk.ActivityStreamEvent.joinConsumerGroupOp:type_name -> liftbridge.sdk.JoinConsumerGroupOp
+	82,  // 94: liftbridge.sdk.ActivityStreamEvent.leaveConsumerGroupOp:type_name -> liftbridge.sdk.LeaveConsumerGroupOp
+	79,  // 95: liftbridge.sdk.ActivityStreamEvent.purgeStreamOp:type_name -> liftbridge.sdk.PurgeStreamOp
+	80,  // 96: liftbridge.sdk.ActivityStreamEvent.editStreamOp:type_name -> liftbridge.sdk.EditStreamOp
+	31,  // 97: liftbridge.sdk.StreamMetadata.PartitionsEntry.value:type_name -> liftbridge.sdk.PartitionMetadata
+	13,  // 98: liftbridge.sdk.API.CreateStream:input_type -> liftbridge.sdk.CreateStreamRequest
+	15,  // 99: liftbridge.sdk.API.DeleteStream:input_type -> liftbridge.sdk.DeleteStreamRequest
+	17,  // 100: liftbridge.sdk.API.PauseStream:input_type -> liftbridge.sdk.PauseStreamRequest
+	19,  // 101: liftbridge.sdk.API.SetStreamReadonly:input_type -> liftbridge.sdk.SetStreamReadonlyRequest
+	22,  // 102: liftbridge.sdk.API.Subscribe:input_type -> liftbridge.sdk.SubscribeRequest
+	23,  // 103: liftbridge.sdk.API.FetchMetadata:input_type -> liftbridge.sdk.FetchMetadataRequest
+	25,  // 104: liftbridge.sdk.API.FetchPartitionMetadata:input_type -> liftbridge.sdk.FetchPartitionMetadataRequest
+	32,  // 105: liftbridge.sdk.API.Publish:input_type -> liftbridge.sdk.PublishRequest
+	32,  // 106: liftbridge.sdk.API.PublishAsync:input_type -> liftbridge.sdk.PublishRequest
+	45,  // 107: liftbridge.sdk.API.PublishToSubject:input_type -> liftbridge.sdk.PublishToSubjectRequest
+	51,  // 108: liftbridge.sdk.API.SetCursor:input_type -> liftbridge.sdk.SetCursorRequest
+	53,  // 109: liftbridge.sdk.API.FetchCursor:input_type -> liftbridge.sdk.FetchCursorRequest
+	55,  // 110: liftbridge.sdk.API.JoinConsumerGroup:input_type -> liftbridge.sdk.JoinConsumerGroupRequest
+	57,  // 111: liftbridge.sdk.API.LeaveConsumerGroup:input_type -> liftbridge.sdk.LeaveConsumerGroupRequest
+	59,  // 112: liftbridge.sdk.API.FetchConsumerGroupAssignments:input_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsRequest
+	71,  // 113: liftbridge.sdk.API.ReportConsumerGroupCoordinator:input_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorRequest
+	41,  // 114: liftbridge.sdk.API.Append:input_type -> liftbridge.sdk.AppendRequest
+	43,  // 115: liftbridge.sdk.API.FetchKey:input_type -> liftbridge.sdk.FetchKeyRequest
+	36,  // 116: liftbridge.sdk.API.PublishBatches:input_type -> liftbridge.sdk.PublishBatchRequest
+	22,  // 117: liftbridge.sdk.API.SubscribeBatches:input_type -> liftbridge.sdk.SubscribeRequest
+	63,  // 118: liftbridge.sdk.API.Consume:input_type -> liftbridge.sdk.ConsumeRequest
+	14,  // 119: liftbridge.sdk.API.CreateStream:output_type -> liftbridge.sdk.CreateStreamResponse
+	16,  // 120: liftbridge.sdk.API.DeleteStream:output_type -> liftbridge.sdk.DeleteStreamResponse
+	18,  // 121: liftbridge.sdk.API.PauseStream:output_type -> liftbridge.sdk.PauseStreamResponse
+	20,  // 122: liftbridge.sdk.API.SetStreamReadonly:output_type -> liftbridge.sdk.SetStreamReadonlyResponse
+	47,  // 123: liftbridge.sdk.API.Subscribe:output_type -> liftbridge.sdk.Message
+	24,  // 124: liftbridge.sdk.API.FetchMetadata:output_type -> liftbridge.sdk.FetchMetadataResponse
+	26,  // 125: liftbridge.sdk.API.FetchPartitionMetadata:output_type -> liftbridge.sdk.FetchPartitionMetadataResponse
+	34,  // 126: liftbridge.sdk.API.Publish:output_type -> liftbridge.sdk.PublishResponse
+	34,  // 127: liftbridge.sdk.API.PublishAsync:output_type -> liftbridge.sdk.PublishResponse
+	46,  // 128: liftbridge.sdk.API.PublishToSubject:output_type -> liftbridge.sdk.PublishToSubjectResponse
+	52,  // 129: liftbridge.sdk.API.SetCursor:output_type -> liftbridge.sdk.SetCursorResponse
+	54,  // 130: liftbridge.sdk.API.FetchCursor:output_type -> liftbridge.sdk.FetchCursorResponse
+	56,  // 131: liftbridge.sdk.API.JoinConsumerGroup:output_type -> liftbridge.sdk.JoinConsumerGroupResponse
+	58,  // 132: liftbridge.sdk.API.LeaveConsumerGroup:output_type -> liftbridge.sdk.LeaveConsumerGroupResponse
+	62,  // 133: liftbridge.sdk.API.FetchConsumerGroupAssignments:output_type -> liftbridge.sdk.FetchConsumerGroupAssignmentsResponse
+	72,  // 134: liftbridge.sdk.API.ReportConsumerGroupCoordinator:output_type -> liftbridge.sdk.ReportConsumerGroupCoordinatorResponse
+	34,  // 135: liftbridge.sdk.API.Append:output_type -> liftbridge.sdk.PublishResponse
+	44,  // 136: liftbridge.sdk.API.FetchKey:output_type -> liftbridge.sdk.FetchKeyResponse
+	39,  // 137: liftbridge.sdk.API.PublishBatches:output_type -> liftbridge.sdk.PublishBatchResponse
+	48,  // 138: liftbridge.sdk.API.SubscribeBatches:output_type -> liftbridge.sdk.RecordBatch
+	70,  // 139: liftbridge.sdk.API.Consume:output_type -> liftbridge.sdk.ConsumeResponse
+	119, // [119:140] is the sub-list for method output_type
+	98,  // [98:119] is the sub-list for method input_type
+	98,  // [98:98] is the sub-list for extension type_name
+	98,  // [98:98] is the sub-list for extension extendee
+	0,   // [0:98] is the sub-list for field type_name
 }
 
 func init() { file_liftbridge_sdk_api_proto_init() }
@@ -7514,7 +7598,7 @@ func file_liftbridge_sdk_api_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_liftbridge_sdk_api_proto_rawDesc), len(file_liftbridge_sdk_api_proto_rawDesc)),
 			NumEnums:      10,
-			NumMessages:   81,
+			NumMessages:   82,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -954,7 +954,7 @@ class FetchConsumerGroupAssignmentsResponse(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[PartitionAssignment, _Mapping]]] = ..., allCooperative: bool = ..., incomplete: bool = ..., startsStored: bool = ..., startPending: bool = ...) -> None: ...
 
 class ConsumeRequest(_message.Message):
-    __slots__ = ("open", "commit", "starts", "positions", "pause", "resume", "confirm", "notices", "clock", "credit", "reads", "released", "cause")
+    __slots__ = ("open", "commit", "starts", "positions", "pause", "resume", "confirm", "notices", "clock", "credit", "reads", "released", "cause", "working")
     OPEN_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     STARTS_FIELD_NUMBER: _ClassVar[int]
@@ -968,6 +968,7 @@ class ConsumeRequest(_message.Message):
     READS_FIELD_NUMBER: _ClassVar[int]
     RELEASED_FIELD_NUMBER: _ClassVar[int]
     CAUSE_FIELD_NUMBER: _ClassVar[int]
+    WORKING_FIELD_NUMBER: _ClassVar[int]
     open: ConsumeOpen
     commit: int
     starts: _containers.RepeatedCompositeFieldContainer[PartitionStart]
@@ -981,7 +982,20 @@ class ConsumeRequest(_message.Message):
     reads: _containers.RepeatedCompositeFieldContainer[PartitionRead]
     released: _containers.RepeatedCompositeFieldContainer[PartitionName]
     cause: str
-    def __init__(self, open: _Optional[_Union[ConsumeOpen, _Mapping]] = ..., commit: _Optional[int] = ..., starts: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., pause: _Optional[_Iterable[_Union[PartitionName, _Mapping]]] = ..., resume: _Optional[_Iterable[_Union[PartitionName, _Mapping]]] = ..., confirm: bool = ..., notices: _Optional[_Iterable[int]] = ..., clock: _Optional[float] = ..., credit: _Optional[int] = ..., reads: _Optional[_Iterable[_Union[PartitionRead, _Mapping]]] = ..., released: _Optional[_Iterable[_Union[PartitionName, _Mapping]]] = ..., cause: _Optional[str] = ...) -> None: ...
+    working: _containers.RepeatedCompositeFieldContainer[HeldRecords]
+    def __init__(self, open: _Optional[_Union[ConsumeOpen, _Mapping]] = ..., commit: _Optional[int] = ..., starts: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., positions: _Optional[_Iterable[_Union[PartitionStart, _Mapping]]] = ..., pause: _Optional[_Iterable[_Union[PartitionName, _Mapping]]] = ..., resume: _Optional[_Iterable[_Union[PartitionName, _Mapping]]] = ..., confirm: bool = ..., notices: _Optional[_Iterable[int]] = ..., clock: _Optional[float] = ..., credit: _Optional[int] = ..., reads: _Optional[_Iterable[_Union[PartitionRead, _Mapping]]] = ..., released: _Optional[_Iterable[_Union[PartitionName, _Mapping]]] = ..., cause: _Optional[str] = ..., working: _Optional[_Iterable[_Union[HeldRecords, _Mapping]]] = ...) -> None: ...
+
+class HeldRecords(_message.Message):
+    __slots__ = ("stream", "partition", "first", "last")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    partition: int
+    first: int
+    last: int
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., first: _Optional[int] = ..., last: _Optional[int] = ...) -> None: ...
 
 class PartitionName(_message.Message):
     __slots__ = ("stream", "partition")

@@ -1076,7 +1076,7 @@ class GroupMember(_message.Message):
     def __init__(self, consumer: _Optional[str] = ..., streams: _Optional[_Iterable[_Union[MemberStream, _Mapping]]] = ...) -> None: ...
 
 class GroupPosition(_message.Message):
-    __slots__ = ("stream", "partition", "position", "end", "lag", "oldest_time", "commit_time", "lost", "skipped")
+    __slots__ = ("stream", "partition", "position", "end", "lag", "oldest_time", "commit_time", "lost", "skipped", "held")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
@@ -1086,6 +1086,7 @@ class GroupPosition(_message.Message):
     COMMIT_TIME_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partition: int
     position: int
@@ -1095,7 +1096,18 @@ class GroupPosition(_message.Message):
     commit_time: int
     lost: int
     skipped: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., position: _Optional[int] = ..., end: _Optional[int] = ..., lag: _Optional[int] = ..., oldest_time: _Optional[int] = ..., commit_time: _Optional[int] = ..., lost: _Optional[int] = ..., skipped: _Optional[_Iterable[int]] = ...) -> None: ...
+    held: HeldBatch
+    def __init__(self, stream: _Optional[str] = ..., partition: _Optional[int] = ..., position: _Optional[int] = ..., end: _Optional[int] = ..., lag: _Optional[int] = ..., oldest_time: _Optional[int] = ..., commit_time: _Optional[int] = ..., lost: _Optional[int] = ..., skipped: _Optional[_Iterable[int]] = ..., held: _Optional[_Union[HeldBatch, _Mapping]] = ...) -> None: ...
+
+class HeldBatch(_message.Message):
+    __slots__ = ("first", "last", "seconds")
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    first: int
+    last: int
+    seconds: float
+    def __init__(self, first: _Optional[int] = ..., last: _Optional[int] = ..., seconds: _Optional[float] = ...) -> None: ...
 
 class StuckGroup(_message.Message):
     __slots__ = ("group", "stream", "partition", "consumer", "offset", "seconds")

@@ -145,3 +145,35 @@ class LeaseResponse(_message.Message):
     renewed: _containers.RepeatedScalarFieldContainer[int]
     is_in_doubt: bool
     def __init__(self, renewed: _Optional[_Iterable[int]] = ..., is_in_doubt: bool = ...) -> None: ...
+
+class MemberQuery(_message.Message):
+    __slots__ = ("groups", "stream")
+    GROUPS_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    groups: _containers.RepeatedScalarFieldContainer[str]
+    stream: str
+    def __init__(self, groups: _Optional[_Iterable[str]] = ..., stream: _Optional[str] = ...) -> None: ...
+
+class MemberProgressList(_message.Message):
+    __slots__ = ("partitions",)
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    partitions: _containers.RepeatedCompositeFieldContainer[MemberProgress]
+    def __init__(self, partitions: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ...) -> None: ...
+
+class MemberProgress(_message.Message):
+    __slots__ = ("group", "consumer", "stream", "partition", "last", "first", "seconds")
+    GROUP_FIELD_NUMBER: _ClassVar[int]
+    CONSUMER_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    FIRST_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    group: str
+    consumer: str
+    stream: str
+    partition: int
+    last: int
+    first: int
+    seconds: float
+    def __init__(self, group: _Optional[str] = ..., consumer: _Optional[str] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., last: _Optional[int] = ..., first: _Optional[int] = ..., seconds: _Optional[float] = ...) -> None: ...

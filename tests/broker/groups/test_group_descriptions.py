@@ -20,8 +20,8 @@ async def test_partitions_without_a_position_count_towards_the_limit(monkeypatch
     stored = ConsumerGroupPositions({group: {("s", 0): 5} for group in "abc"})
     others = AsyncMock()
     others.of_groups.return_value = stored
-    others.bounds.return_value = others.after.return_value = {}
-    groups = admin.GroupAdmin(SimpleNamespace(state=state), *[others] * 5)
+    others.bounds.return_value = others.after.return_value = others.held_in_groups.return_value = {}
+    groups = admin.GroupAdmin(SimpleNamespace(state=state), *[others] * 6)
     response = await groups.describe(cluster_pb2.DescribeGroupsRequest())
     assert [(each.group, len(each.positions)) for each in response.groups] == [("a", 10), ("b", 10)]
     assert response.incomplete == TOO_MANY_POSITIONS

@@ -4,7 +4,7 @@ import json
 import signal
 
 import pytest
-from calls import NatsClient, create, fresh, publish_many, until
+from calls import NatsClient, RequestQueue, create, fresh, publish_many, until
 from cli_support import cli, line_of, on_terminal, started
 from harness import Server
 
@@ -36,6 +36,22 @@ def test_cursor_commands_set_and_get_offsets(shared, stubs):
     request = api_pb2.FetchCursorRequest(stream=name, cursorId="c", partition=4)
     assert stubs.FetchCursor(request, timeout=30).offset == 9
     assert "not an integer" in cli(shared, "cursor", "set", "c", name, "x", status=2).err
+
+
+def test_group_describe_shows_the_batch_that_a_member_holds(shared, stubs):
+    name, group, requests = create(stubs), fresh("group"), RequestQueue()
+    publish_many(stubs, name, [b"x"] * 5)
+    settings = {"groupId": group, "streams": [name], "maxUncommitted": 5, "timeoutMs": 600_000}
+    requests.put(api_pb2.ConsumeRequest(open=settings))
+    responses = stubs.Consume(iter(requests), timeout=600)
+    while not (response := next(responses)).records:
+        requests.put(api_pb2.ConsumeRequest(commit=response.id))
+    last = response.records[-1].offset
+    (described,) = cli(shared, "group", "describe", group, "--json").documents
+    assert described["partitions"][0]["held"] == [0, last]
+    assert f"{last} for " in on_terminal(shared, "group", "describe", group)[1]
+    requests.close()
+    list(responses)
 
 
 @pytest.mark.direct_only

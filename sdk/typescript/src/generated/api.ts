@@ -602,6 +602,14 @@ export interface ConsumeRequest {
   reads: PartitionRead[];
   released: PartitionName[];
   cause: string;
+  working: HeldRecords[];
+}
+
+export interface HeldRecords {
+  stream: string;
+  partition: number;
+  first: bigint;
+  last: bigint;
 }
 
 export interface PartitionName {
@@ -7693,6 +7701,7 @@ function createBaseConsumeRequest(): ConsumeRequest {
     reads: [],
     released: [],
     cause: "",
+    working: [],
   };
 }
 
@@ -7745,6 +7754,9 @@ export const ConsumeRequest: MessageFns<ConsumeRequest> = {
     }
     if (message.cause !== "") {
       writer.uint32(194).string(message.cause);
+    }
+    for (const v of message.working) {
+      HeldRecords.encode(v!, writer.uint32(202).fork()).join();
     }
     return writer;
   },
@@ -7876,6 +7888,14 @@ export const ConsumeRequest: MessageFns<ConsumeRequest> = {
             message.cause = reader.string();
             continue;
           }
+          case 25: {
+            if (tag !== 202) {
+              break;
+            }
+
+            message.working.push(HeldRecords.decode(reader, reader.uint32()));
+            continue;
+          }
         }
         if ((tag & 7) === 4 || tag === 0) {
           break;
@@ -7908,6 +7928,104 @@ export const ConsumeRequest: MessageFns<ConsumeRequest> = {
     message.reads = object.reads?.map((e) => PartitionRead.fromPartial(e)) || [];
     message.released = object.released?.map((e) => PartitionName.fromPartial(e)) || [];
     message.cause = object.cause ?? "";
+    message.working = object.working?.map((e) => HeldRecords.fromPartial(e)) || [];
+    return message;
+  },
+};
+
+function createBaseHeldRecords(): HeldRecords {
+  return { stream: "", partition: 0, first: 0n, last: 0n };
+}
+
+export const HeldRecords: MessageFns<HeldRecords> = {
+  encode(message: HeldRecords, writer: BinaryWriter = new BinaryWriter()): BinaryWriter {
+    if (message.stream !== "") {
+      writer.uint32(10).string(message.stream);
+    }
+    if (message.partition !== 0) {
+      writer.uint32(16).int32(message.partition);
+    }
+    if (message.first !== 0n) {
+      if (BigInt.asIntN(64, message.first) !== message.first) {
+        throw new globalThis.Error("value provided for field message.first of type int64 too large");
+      }
+      writer.uint32(24).int64(message.first);
+    }
+    if (message.last !== 0n) {
+      if (BigInt.asIntN(64, message.last) !== message.last) {
+        throw new globalThis.Error("value provided for field message.last of type int64 too large");
+      }
+      writer.uint32(32).int64(message.last);
+    }
+    return writer;
+  },
+
+  decode(input: BinaryReader | Uint8Array, length?: number): HeldRecords {
+    const reader = input instanceof BinaryReader ? input : new BinaryReader(input);
+    const previousRecursionDepth = (reader as any).__tsProtoDecodeDepth ?? 0;
+    if (previousRecursionDepth >= 100) {
+      throw new globalThis.Error("protobuf decode recursion limit exceeded");
+    }
+    (reader as any).__tsProtoDecodeDepth = previousRecursionDepth + 1;
+    try {
+      const end = length === undefined ? reader.len : reader.pos + length;
+      const message = createBaseHeldRecords();
+      while (reader.pos < end) {
+        const tag = reader.uint32();
+        switch (tag >>> 3) {
+          case 1: {
+            if (tag !== 10) {
+              break;
+            }
+
+            message.stream = reader.string();
+            continue;
+          }
+          case 2: {
+            if (tag !== 16) {
+              break;
+            }
+
+            message.partition = reader.int32();
+            continue;
+          }
+          case 3: {
+            if (tag !== 24) {
+              break;
+            }
+
+            message.first = reader.int64() as bigint;
+            continue;
+          }
+          case 4: {
+            if (tag !== 32) {
+              break;
+            }
+
+            message.last = reader.int64() as bigint;
+            continue;
+          }
+        }
+        if ((tag & 7) === 4 || tag === 0) {
+          break;
+        }
+        reader.skip(tag & 7);
+      }
+      return message;
+    } finally {
+      (reader as any).__tsProtoDecodeDepth = previousRecursionDepth;
+    }
+  },
+
+  create(base?: DeepPartial<HeldRecords>): HeldRecords {
+    return HeldRecords.fromPartial(base ?? {});
+  },
+  fromPartial(object: DeepPartial<HeldRecords>): HeldRecords {
+    const message = createBaseHeldRecords();
+    message.stream = object.stream ?? "";
+    message.partition = object.partition ?? 0;
+    message.first = (object.first !== undefined && object.first !== null) ? BigInt(object.first) : 0n;
+    message.last = (object.last !== undefined && object.last !== null) ? BigInt(object.last) : 0n;
     return message;
   },
 };

@@ -210,6 +210,7 @@ class ApiService(BaseServerService):
             state, cursors, listing, missing_cursors, self._queues.store, self._erasing
         )
         services[MirrorService].use_stores(stores)
+        members = self._consume.progress
         operators = ClusterServicer(
             services,
             access=self._access,
@@ -219,8 +220,10 @@ class ApiService(BaseServerService):
             purger=self._purger,
             reports=self._reports,
             describer=self._describer,
-            groups=GroupAdmin(controller, cursors, listing, offsets, backlogs, partitions.erasure_guard),
-            readers=DescribeReadersHandler(cluster, listing, offsets, backlogs, queue_admin),
+            groups=GroupAdmin(
+                controller, cursors, listing, offsets, backlogs, members, partitions.erasure_guard
+            ),
+            readers=DescribeReadersHandler(cluster, listing, offsets, backlogs, members, queue_admin),
             restoring=RestoreHandler(services, stores, self._describer),
             erasing=self._erasing,
             explaining=self._explaining,

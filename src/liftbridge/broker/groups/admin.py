@@ -20,6 +20,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
+import trio
+
 from liftbridge.broker.cursors.listing import (
     MAX_POSITIONS,
     TOO_MANY_POSITIONS,
@@ -28,6 +30,7 @@ from liftbridge.broker.cursors.listing import (
 )
 from liftbridge.broker.cursors.store import NO_POSITION, CursorStore
 from liftbridge.broker.groups.backlogs import Backlog, BacklogLookup, ReaderPosition
+from liftbridge.broker.groups.member_progress import MemberPartition, MemberProgressLookup
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.reading.erasure_guard import ErasureGuard
 from liftbridge.broker.stream_info.lookup import StreamPartition
@@ -40,6 +43,7 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import ClearSkipsOperation, SkipMessageOperation
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.proto import cluster_pb2
+from liftbridge.proto.positions_pb2 import MemberProgress
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
 from liftbridge.protocol.reasons import Reason
@@ -56,6 +60,7 @@ class GroupAdmin:
         listing: ClusterCursorLister,
         offsets: PartitionOffsetLookup,
         backlogs: BacklogLookup,
+        members: MemberProgressLookup,
         guard: ErasureGuard,
     ) -> None:
         self._controller = controller
@@ -64,6 +69,7 @@ class GroupAdmin:
         self._listing = listing
         self._offsets = offsets
         self._backlogs = backlogs
+        self._members = members
         self._guard = guard
 
     # -- describing --------------------------------------------------------------------------------------
@@ -75,9 +81,16 @@ class GroupAdmin:
         stored = await self._listing.of_groups(request.groups)
         places = await self._rows_of(request.groups, stored)
         response = cluster_pb2.DescribeGroupsResponse(incomplete="; ".join(dict.fromkeys(stored.problems)))
-        bounds = await self._offsets.bounds(
-            {stream for group_places in places.values() for stream, _ in group_places}
-        )
+        held: dict[MemberPartition, MemberProgress] = {}
+
+        async def find_held() -> None:
+            held.update(await self._members.held_in_groups(places.keys() & self._state.groups.keys()))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(find_held)
+            bounds = await self._offsets.bounds(
+                {stream for group_places in places.values() for stream, _ in group_places}
+            )
         # If a group has no stored position in a stream, its lag is unknown, because the start position is
         # chosen by the clients.
         begun = {(name, stream) for name, (stream, _) in stored.commit_ns}
@@ -92,12 +105,15 @@ class GroupAdmin:
             entry = response.groups.add(group=name)
             if (group := self._state.groups.get(name)) is not None:
                 describe_members(entry, group)
+            owners = owners_of(group) if held else {}
             async for where in in_slices(sorted(places[name])):
                 reader = reader_position(where, places[name][where], name)
                 described = describe_position(reader, bounds.get(where), backlogs.get(reader))
                 described.commit_time = stored.commit_ns.get((name, where), 0)
                 skipped = self._state.skipped_offsets(name, *where)
                 described.skipped.extend(offset for offset in skipped if offset > reader.offset)
+                if where in owners and (batch := held.get(MemberPartition(name, owners[where], where))):
+                    described.held.CopyFrom(_held_batch(batch, bounds.get(where)))
                 entry.positions.append(described)
         response.time = time.time_ns()
         return response
@@ -338,6 +354,12 @@ class GroupAdmin:
         if kind == "latest":
             return bounds.next
         return request.offset if kind == "offset" else await self._offsets.find_time(where, request.time)
+
+
+def _held_batch(batch: MemberProgress, bounds: OffsetRange | None) -> cluster_pb2.HeldBatch:
+    """Describe a member's batch. Its call reports 0 as the first offset if the group has no position yet."""
+    first = batch.first or min(0 if bounds is None else bounds.first, batch.last)
+    return cluster_pb2.HeldBatch(first=first, last=batch.last, seconds=batch.seconds)
 
 
 def _listed_offsets(request: cluster_pb2.ResetGroupRequest) -> dict[StreamPartition, int]:

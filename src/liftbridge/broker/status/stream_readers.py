@@ -25,6 +25,7 @@ from liftbridge.broker.cursors.listing import PAGE_SIZE, ClusterCursorLister
 from liftbridge.broker.cursors.store import NO_POSITION
 from liftbridge.broker.groups.admin import describe_members, describe_position, reader_position
 from liftbridge.broker.groups.backlogs import BacklogLookup
+from liftbridge.broker.groups.member_progress import MemberPartition, MemberProgressLookup
 from liftbridge.broker.publishing.publishers import PUBLISHERS
 from liftbridge.broker.queues.admin import DESCRIBE_TIMEOUT, QueueAdmin
 from liftbridge.broker.requests import NoResponse
@@ -81,6 +82,7 @@ class DescribeReadersHandler:
         listing: ClusterCursorLister,
         offsets: PartitionOffsetLookup,
         backlogs: BacklogLookup,
+        members: MemberProgressLookup,
         queues: QueueAdmin,
     ) -> None:
         self._controller = cluster.controller
@@ -88,6 +90,7 @@ class DescribeReadersHandler:
         self._listing = listing
         self._offsets = offsets
         self._backlogs = backlogs
+        self._members = members
         self._cluster = cluster
         self._queues = queues
 
@@ -127,14 +130,29 @@ class DescribeReadersHandler:
         partitions: Collection[int],
     ) -> None:
         servers = {broker for number in partitions for broker in stream.partitions[number].replicas}
-        responses = await ask_live(
-            self._cluster, sorted({self._controller.broker, *servers}), SUBSCRIPTIONS, request
-        )
+        sent: dict[MemberPartition, positions_pb2.MemberProgress] = {}
+
+        async def find_sent() -> None:
+            if self._state.groups:
+                sent.update(await self._members.of_stream(stream.name))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(find_sent)
+            responses = await ask_live(
+                self._cluster, sorted({self._controller.broker, *servers}), SUBSCRIPTIONS, request
+            )
         for broker, each in responses.items():
             if isinstance(each, NoResponse):
                 response.incomplete.append(f"the subscriptions on {broker} are not known: {each}")
             else:
                 response.MergeFrom(each)
+        # A subscription advances by whole reads, which a `Consume` call passes to its member in pieces.
+        for entry in response.subscriptions if sent else ():
+            if member := sent.get(
+                MemberPartition(entry.group, entry.consumer, (stream.name, entry.partition))
+            ):
+                entry.lag = max(0, entry.lag + entry.next - (member.last + 1))
+                entry.next = member.last + 1
 
     async def _add_publishers(
         self,

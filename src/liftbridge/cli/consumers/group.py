@@ -7,6 +7,7 @@ without members exists for as long as it has stored positions.
 from __future__ import annotations
 
 import argparse
+from collections.abc import Mapping
 from dataclasses import asdict
 from datetime import timedelta
 from typing import TYPE_CHECKING
@@ -23,6 +24,8 @@ from liftbridge.util.formatting import counted, duration_text, time_as_text
 
 if TYPE_CHECKING:
     from liftbridge.client import ConsumerGroup, ConsumerPosition
+
+_LONG_HELD_SECONDS = 10  # members size their batches to about a second of work
 
 
 def parser() -> argparse.ArgumentParser:
@@ -148,6 +151,8 @@ def _show(output: CommandOutput, group: ConsumerGroup, found: ConsumerGroupListi
             "consumer": readers.get((position.stream, position.partition)),
             **_progress(position),
             "skipped": list(position.skipped),
+            "held": position.held,
+            "held_seconds": position.held_seconds,
         }
         for position in group.positions
     ]
@@ -171,7 +176,7 @@ def _show(output: CommandOutput, group: ConsumerGroup, found: ConsumerGroupListi
             output.line("no members")
         output.line("")
         # Scripts rely on the number of columns, so only a terminal gets these.
-        headings += ["MEMBER", "LAG AGE", "LAST COMMIT", "LOST"]
+        headings += ["MEMBER", "LAG AGE", "LAST COMMIT", "LOST", "HOLDS"]
     columns = ("stream", "partition", "position", "end", "lag", "consumer")
     rows = [
         [
@@ -180,11 +185,23 @@ def _show(output: CommandOutput, group: ConsumerGroup, found: ConsumerGroupListi
             _age(position),
             time_as_text(position.commit_time or 0),
             position.lost,
+            _held(position),
         ]
         for fields, position in zip(listed, group.positions, strict=True)
     ]
     output.table(headings, [row[: len(headings)] for row in rows])
+    _note_exceptions(group, readers)
+
+
+def _note_exceptions(group: ConsumerGroup, readers: Mapping[tuple[str, int], str]) -> None:
+    """Point out batches that members have held for long, skipped messages and losses."""
     for position in group.positions:
+        if (position.held_seconds or 0) >= _LONG_HELD_SECONDS:
+            member = readers.get((position.stream, position.partition), "")
+            note(
+                f"member {member} of group {group.id} has held these offsets of {position.stream}/"
+                f"{position.partition}: {_held(position)}; if it hangs on one, see `liftbridge group skip`"
+            )
         if offsets := ", ".join(map(str, position.skipped)):
             note(f"group {group.id} skips these offsets of {position.stream}/{position.partition}: {offsets}")
     if group.lost:
@@ -197,6 +214,13 @@ def _show(output: CommandOutput, group: ConsumerGroup, found: ConsumerGroupListi
 def _progress(reader: ConsumerGroup | ConsumerPosition) -> dict[str, object]:
     committed = time_as_text(reader.commit_time) if reader.commit_time else None
     return {"lag_seconds": reader.lag_seconds, "commit_time": committed, "lost": reader.lost}
+
+
+def _held(position: ConsumerPosition) -> str:
+    if position.held is None:
+        return "-"
+    offsets = "-".join(map(str, dict.fromkeys(position.held)))
+    return f"{offsets} for {duration_text(timedelta(seconds=round(position.held_seconds or 0)))}"
 
 
 def _age(reader: ConsumerGroup | ConsumerPosition) -> str:

@@ -58,6 +58,11 @@ class ConsumerPosition:
     the group has passed count for a day, or until it is reset or the partition's leader changes."""
     skipped: tuple[int, ...] = field(default=(), compare=False)
     """The offsets after `position` that were passed to `Cluster.skip_message`."""
+    held: tuple[int, int] | None = field(default=None, compare=False)
+    """The first and the last offset of the oldest batch that the partition's member has got and not finished,
+    if `Cluster.groups` knows of one."""
+    held_seconds: float | None = field(default=None, compare=False)
+    """For how long the member has held that batch, at least."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,6 +303,8 @@ def positions_of(found: Any, now_ns: int = 0) -> tuple[ConsumerPosition, ...]:
             each.commit_time or None,
             each.lost,
             tuple(each.skipped),
+            (each.held.first, each.held.last) if each.HasField("held") else None,
+            round(each.held.seconds, 3) if each.HasField("held") else None,
         )
         for each in found.positions
     )

@@ -186,7 +186,7 @@ class ReconnectingConsumeCall:
                 call.cancel()
             request = session.next_request()
             if self._now() >= ping_at - self._ping_interval / 4:
-                request.clock = self._now()
+                session.add_clock(request)
                 ping_at = request.clock + self._ping_interval
 
     def _on_fault(self, error: RpcError) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -160,6 +160,12 @@ class Inbox:
     def awaits_program(self) -> bool:
         """Whether there is work for the program, which is busy elsewhere."""
         return not self._program_waits and bool(self._unhandled or self.count or self._notices)
+
+    def held(self) -> Iterator[tuple[OwnedPartition, int, int]]:
+        """Yield the first and the last offset of what was returned and not handled, for each partition."""
+        for owned, last in self._unhandled.items():
+            position = owned.position
+            yield owned, max(position.stored if position.handled == -1 else position.handled, -1) + 1, last
 
     def describe_held(self) -> str:
         for owned, offset in self._returned.items():

@@ -21,6 +21,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 
 import anyio
 import anyio.abc
@@ -50,6 +51,8 @@ logger = logging.getLogger("liftbridge.client")
 
 Key = tuple[str, int]
 MAX_PARTITIONS_WINDOW = 8 << 20
+
+_MAX_REPORTED_BATCHES = 1000
 
 _ERROR_TYPES: dict[str, type[RpcError]] = {
     Reason.STREAM_NOT_FOUND: errors.NotFoundError,
@@ -217,7 +220,8 @@ class Session:
         """Return the request that begins a call."""
         for owned in [owned for owned in self.owned.values() if not owned.read.stream]:
             self._lose(owned)
-        request = ConsumeRequest(open=self._open, clock=self._now())
+        request = ConsumeRequest(open=self._open)
+        self.add_clock(request)
         session = request.open.session
         session.instance = self.instance
         session.replace = not self.has_joined or self.is_plain
@@ -257,6 +261,12 @@ class Session:
                 next_offset = max(min(offset, owned.max_position) + 1, 0)
                 request.positions.add(stream=owned.stream, partition=owned.partition, offset=next_offset)
         return request
+
+    def add_clock(self, request: ConsumeRequest) -> None:
+        """Ask for a new lease, and tell the server what the program is working on."""
+        request.clock = self._now()
+        for owned, first, last in islice(self._inbox.held(), _MAX_REPORTED_BATCHES):
+            request.working.add(stream=owned.stream, partition=owned.partition, first=first, last=last)
 
     @property
     def _due_credit(self) -> int:

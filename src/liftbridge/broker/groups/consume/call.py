@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 
 import trio
@@ -23,7 +23,7 @@ from liftbridge.broker.groups.consume.feed import PartitionFeed
 from liftbridge.broker.groups.consume.leases import LeaseRenewer
 from liftbridge.broker.groups.consume.pauses import Pauses
 from liftbridge.broker.groups.consume.period import PeriodCheck
-from liftbridge.broker.groups.consume.responses import ResponseQueue
+from liftbridge.broker.groups.consume.responses import HeldBatch, ResponseQueue
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.periodic import Ticker
 from liftbridge.broker.request_coalescing import CoalescedCall
@@ -33,6 +33,7 @@ from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.net.rpc.errors import reason_of
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import ConsumeRequest, ConsumeResponse, PartitionName
+from liftbridge.proto.positions_pb2 import MemberProgress
 from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.group_member import RETRY_DELAY
 from liftbridge.protocol.group_partitions import OwnedPartition, Tenure
@@ -233,6 +234,36 @@ class ConsumeCall:
         self._responses.commit(request)
         if self._pauses.apply(request) and self._has_failed_with(Reason.END_OF_READONLY):
             self._failure = rpc_error(Reason.UNAVAILABLE, "a partition was paused before its end; call again")
+
+    # Reports for operators.
+
+    def sent_of(self, stream: str) -> Iterator[MemberProgress]:
+        """Yield the last offset that the client was sent in each partition of a stream."""
+        for key, feed in self._pauses.feeds.items():
+            if key[0] == stream and feed._last >= 0:
+                yield self._progress(key, feed._last)
+
+    def held(self) -> Iterator[MemberProgress]:
+        """Yield the oldest unfinished batch of each partition."""
+        now = trio.current_time()
+        for key, batch in self._held_batches().items():
+            yield self._progress(key, batch.last, batch.first, now - batch.since)
+
+    def _held_batches(self) -> Mapping[tuple[str, int], HeldBatch]:
+        return self._responses.oldest_batches()
+
+    def _progress(
+        self, key: tuple[str, int], last: int, first: int = 0, seconds: float = 0
+    ) -> MemberProgress:
+        return MemberProgress(
+            group=self.member.group,
+            consumer=self.member.consumer,
+            stream=key[0],
+            partition=key[1],
+            last=last,
+            first=first,
+            seconds=seconds,
+        )
 
     # The end of the call.
 

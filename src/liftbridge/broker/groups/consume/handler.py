@@ -22,6 +22,7 @@ from liftbridge.broker.groups.consume.cluster_calls import ClusterCalls, LocalHa
 from liftbridge.broker.groups.consume.leases import LeaseRenewer
 from liftbridge.broker.groups.consume.session import SessionCall
 from liftbridge.broker.groups.consumer_groups import ConsumerGroupManager
+from liftbridge.broker.groups.member_progress import MemberProgressLookup
 from liftbridge.broker.periodic import Ticker
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.net.rpc import RpcRequest
@@ -61,6 +62,7 @@ class ConsumeHandler:
         tasks.start_soon(retrying, "group", self._ticker.run)
         self._local = local
         self._calls: dict[ConsumeCall, None] = {}
+        self.progress = MemberProgressLookup(services[ClusterService].cluster, self._calls)
         self._is_stopping = False
         if self._access.authorizer is not None:
             self._access.authorizer.on_change.append(self._stop_denied)

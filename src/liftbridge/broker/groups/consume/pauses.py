@@ -7,7 +7,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 
 from liftbridge.broker.groups.consume.feed import PartitionFeed
@@ -29,6 +29,11 @@ class Pauses:
         self._responses = responses
         self._paused: set[tuple[str, int]] = set()
         self._feeds: dict[tuple[str, int], PartitionFeed] = {}
+
+    @property
+    def feeds(self) -> Mapping[tuple[str, int], PartitionFeed]:
+        """The feeds that are running, paused or not."""
+        return self._feeds
 
     @contextmanager
     def covering(self, owned: OwnedPartition, feed: PartitionFeed) -> Iterator[None]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Set
+from typing import NamedTuple
 
 import trio
 
@@ -27,6 +28,14 @@ from liftbridge.protocol.metadata_errors import invalid
 from liftbridge.util.wakeup import Wakeup
 
 VERSION = 1  # see `ConsumeResponse.version`
+
+
+class HeldBatch(NamedTuple):
+    """The offsets of records that a member has got and not finished, and since when, on Trio's clock."""
+
+    first: int
+    last: int
+    since: float
 
 
 class ResponseQueue(ResponseQueueBase):
@@ -80,6 +89,16 @@ class ResponseQueue(ResponseQueueBase):
             f"a response with {oldest.records} record(s) up to offset {oldest.last} "
             f"of partition {header.partition} of stream {shown(header.stream)}"
         )
+
+    def oldest_batches(self) -> dict[tuple[str, int], HeldBatch]:
+        """Return what is left of the oldest uncommitted response of each partition."""
+        return {
+            each.feed._owned.key: HeldBatch(
+                max(each.after, each.position.handled, -1) + 1, each.last, each.sent_at
+            )
+            for each in reversed(self._uncommitted)
+            if each.feed is not None
+        }
 
     # Sending.
 

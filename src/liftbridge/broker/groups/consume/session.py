@@ -16,14 +16,14 @@ Tests: tests/client/groups, tests/virtual/test_virtual_handovers.py, tests/virtu
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import trio
 
 from liftbridge.broker.groups.consume.call import CLEANUP_TIMEOUT, ConsumeCall
 from liftbridge.broker.groups.consume.cluster_calls import is_temporary
-from liftbridge.broker.groups.consume.responses import header_of
+from liftbridge.broker.groups.consume.responses import HeldBatch, header_of
 from liftbridge.broker.groups.consume.session_feed import SessionFeed, SessionResponses
 from liftbridge.broker.groups.heartbeats import CONFIRM_TIMEOUT
 from liftbridge.broker.groups.records import find_member
@@ -60,6 +60,7 @@ class SessionCall(ConsumeCall):
         self._reported: Assignment | None = None
         self._assignment: api_pb2.FetchConsumerGroupAssignmentsResponse | None = None
         self._cause = ""
+        self._working: dict[tuple[str, int], HeldBatch] = {}
         self._store_problem = ""
 
     def _new_window(self) -> WorkWindow:
@@ -109,7 +110,20 @@ class SessionCall(ConsumeCall):
             self._responses.use_room()
         if request.clock:
             self._clock_lead = request.clock - self._heard_at
+            self._on_working(request.working)
             self._report_membership()
+
+    def _on_working(self, working: Iterable[api_pb2.HeldRecords]) -> None:
+        """Remember what the program works on. Most of what the client was sent only waits in its buffer."""
+        earlier, self._working = self._working, {}
+        for each in working:
+            if (key := (each.stream, each.partition)) in self._feeds:
+                known = earlier.get(key)
+                since = known.since if known is not None and known.first == each.first else self._heard_at
+                self._working[key] = HeldBatch(each.first, each.last, since)
+
+    def _held_batches(self) -> Mapping[tuple[str, int], HeldBatch]:
+        return self._working
 
     def _report_membership(self) -> None:
         if not self._has_joined:
