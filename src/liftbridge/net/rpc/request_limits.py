@@ -15,7 +15,7 @@ Tests: tests/net/rpc/test_rpc_request_limits.py, tests/system/server/test_server
 from __future__ import annotations
 
 from functools import cache
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -39,7 +39,7 @@ Request = TypeVar("Request", bound=Message)
 
 def decode_request(request_type: type[Request], data: bytes) -> Request:
     """Return a request. Raises DecodeError, and RpcFailedError if it exceeds a limit."""
-    descriptor = request_type.DESCRIPTOR
+    descriptor = cast(Descriptor, request_type.DESCRIPTOR)  # the stubs know two classes of that name
     # The error is raised here, because its traceback would otherwise keep the outlines in memory.
     if excess := _find_excess(descriptor, data, descriptor.name, MAX_ENTRIES):
         raise rpc_error(Reason.INVALID_ARGUMENT, excess)
