@@ -393,6 +393,7 @@ def test_keep_spares_all_backups_that_a_restore_of_a_period_reads(shared, s3, ar
     assert [each.value for each in read_all(archive.stubs, copy)] == of_day(0, 1, 2, 3)
 
 
+@pytest.mark.sample("0")
 @pytest.mark.parametrize("seed", range(3))
 def test_any_period_has_each_saved_message_once_and_covers_no_lost_one(shared, client, url, seed):
     chance = random.Random(seed)
