@@ -25,7 +25,7 @@ def test_key_is_erased_up_to_an_offset(log, last, left, newest):
     assert log.keys.newest(b"ann") == newest
     log.erasure.erase([last], UNTHROTTLED)
     assert list(stored(log.directory)) == left
-    log.hide(())
+    log.keys.hide(0, ())
     assert log.keys.newest(b"ann") == newest
 
 
@@ -56,3 +56,10 @@ def test_truncated_record_of_an_erased_key_does_not_make_the_next_one_at_its_off
     log.truncation.truncate(4)
     keyed(log, (b"eve", b"deleted"), (b"eve", None))
     assert 4 not in log.keys.offsets(0, 6, tombstones=False)
+
+
+@pytest.mark.parametrize("split", range(6))
+def test_union_is_the_set_of_all_entries(split):
+    entries = [(9, 2**64 - 1, 1), (4, 7, 8), (3, 5, 5), (2, 7, 8), (4, 7, 8)]
+    both = ErasedKeys(entries[:split]).union(ErasedKeys(entries[split:]))
+    assert (both.entries, both.last) == (ErasedKeys(entries).entries, 9)

@@ -278,14 +278,14 @@ class Log(LogBase):
     def hide(
         self, offsets: tuple[int, ...], purged: int = 0, keys: bytes | Collection[tuple[int, ...]] = ()
     ) -> None:
-        """Set the offsets (ascending) and the `ErasedKeys` that reads skip. The files do not change.
+        """Set the offsets (ascending) that reads skip, and add erased keys. The files do not change.
 
         The key table ignores these records too, and those below `purged`.
         """
         state = self._state
         state.erased = offsets
-        if keys or state.erased_keys:
-            state.erased_keys = ErasedKeys(keys)
+        if keys:
+            state.erased_keys = state.erased_keys.union(ErasedKeys(keys))
         if state.keys is not None:
             state.keys.hide(purged, offsets, state.erased_keys)
 

@@ -20,6 +20,7 @@ from liftbridge.core.metadata.erasures import (
     erased_keys,
     has_room_for_keys,
     revision,
+    unrecorded_keys,
 )
 from liftbridge.core.metadata.model import ErasedOffsetList
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation, GiveUpOffsetsOperation
@@ -135,3 +136,12 @@ def test_key_is_erased_without_a_message(last):
 def test_malformed_keys_are_refused(keys):
     with pytest.raises(MetadataError, match="malformed"):
         erase_with_history(cluster(), whole_keys=keys)
+
+
+@pytest.mark.parametrize("count", [1, 8, 9])
+def test_recorded_keys_are_recognized_only_at_the_start_of_an_entry(count):
+    record = bytes(range(64))
+    new = [record[start : start + WHOLE_KEY.size] for start in range(1, count + 1)]
+    erasures = ErasedOffsetList(whole_keys=record)
+    assert unrecorded_keys(erasures, b"".join(new)) == b"".join(new)
+    assert unrecorded_keys(erasures, b"".join([record[32:], *new[1:], *new[1:]])) == b"".join(new[1:])

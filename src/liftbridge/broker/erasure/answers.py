@@ -78,12 +78,17 @@ class ErasureRequestHandler:
             leader_epoch=partition.metadata.leader_epoch,
             high_watermark=partition.replica_log.high_watermark,
         )
-        try:
-            plan.empty.extend(await trio.to_thread.run_sync(_empty_offsets, log, question.offsets))
-            created = partition.stream.creation_ns
-            plan.inherited = await trio.to_thread.run_sync(inherited_messages, log, question.offsets, created)
+        created = partition.stream.creation_ns
+
+        def read() -> None:
+            plan.empty.extend(_empty_offsets(log, question.offsets))
+            plan.inherited = inherited_messages(log, question.offsets, created)
             if not question.skips_keys:
-                await trio.to_thread.run_sync(_check_keys, log, question.offsets, floor, plan)
+                _check_keys(log, question.offsets, floor, plan)
+
+        try:
+            if question.offsets:
+                await trio.to_thread.run_sync(read)
         except (OSError, LogError):
             return internal_pb2.ErasurePlan()  # the log is closing or has failed, so the sender retries
         return plan
@@ -101,8 +106,9 @@ class ErasureRequestHandler:
         log = partition.log
         last = partition.replica_log.high_watermark if partition.leader_role is None else log.next_offset - 1
         try:
-            offsets = await trio.to_thread.run_sync(_newest_offsets, log, question.key, last)
-            copies = await trio.to_thread.run_sync(log.copies.existing)
+            offsets, copies = await trio.to_thread.run_sync(
+                lambda: (_newest_offsets(log, question.key, last), log.copies.existing())
+            )
         except (OSError, LogError) as error:
             return internal_pb2.KeyOffsets(hindrance=f"its log cannot be read: {error}")
         # The newest message may have been acked before its commit.

@@ -28,10 +28,12 @@ Tests: tests/cli/transfer/test_erasure_everywhere.py, tests/system/server/test_s
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -47,6 +49,7 @@ from liftbridge.broker.erasure.answers import (
     PLAN_ERASURE,
     ErasureRequestHandler,
 )
+from liftbridge.broker.erasure.batches import KeyBatcher, KeyErasure
 from liftbridge.broker.partitions.maintenance.erased_keys import erased_key
 from liftbridge.broker.partitions.reading.erasure_guard import SILENT_LEADER_RISK
 from liftbridge.broker.partitions.service import PartitionService
@@ -56,6 +59,7 @@ from liftbridge.broker.stream_info.offsets import leader_unavailable
 from liftbridge.core.metadata.durability import dead_letters_of
 from liftbridge.core.metadata.erasures import (
     EARLIER_OFFSET,
+    ERASED_KEY,
     KEPT,
     MAX_AT_ONCE,
     WHOLE_KEY,
@@ -118,6 +122,7 @@ class EraseHandler:
         self._guard = services[PartitionService].erasure_guard
         self._authorizer = services[AccessControlService].authorizer
         self._answers = ErasureRequestHandler(services)
+        self._batchers = WeakValueDictionary[tuple[str, int, int], KeyBatcher]()
 
     async def erase(
         self, request: cluster_pb2.DeleteMessagesRequest, context: CallContext
@@ -133,8 +138,10 @@ class EraseHandler:
         offsets = sorted(set(request.offsets)) if found is None else found.offsets
         empty = set(offsets).intersection(self._resolve(request)[1].erasures.offsets)
         new = [offset for offset in offsets if offset not in empty]
-        if new or (found is not None and found.whole_key):
-            empty.update(await self._commit(request, new, found, context))
+        if found is not None and (new or found.whole_key):
+            empty.update(await self._commit_key(request, new, found, context))
+        elif new:
+            empty.update(await self._commit_offsets(request, new, context))
         stream, metadata = self._resolve(request)
         response = cluster_pb2.DeleteMessagesResponse(
             stream_id=str(stream.stream_id), partition=metadata.id, empty=sorted(empty)
@@ -284,35 +291,66 @@ class EraseHandler:
             states[metadata.leader] = internal_pb2.ErasureAnswer(hindrance=reason)
         return states | former
 
-    async def _commit(
+    async def _commit_offsets(
+        self, request: cluster_pb2.DeleteMessagesRequest, offsets: Sequence[int], context: CallContext
+    ) -> Sequence[int]:
+        """Record an operator's erasure of the sorted `offsets`. Returns those that had no message."""
+        plan = await self._plan(request, offsets, checks_keys=True)
+        if plan.refusal:
+            raise MetadataError(Reason.FAILED_PRECONDITION, f"nothing was erased: {plan.refusal}")
+        operation = await self._operation(*self._resolve(request), offsets, plan)
+        with self._audited(request, offsets, context, lambda: 1):
+            await self._controller.propose(operation)
+        return plan.empty
+
+    async def _commit_key(
         self,
         request: cluster_pb2.DeleteMessagesRequest,
         offsets: Sequence[int],
-        found: _FoundKey | None,
+        found: _FoundKey,
         context: CallContext,
     ) -> Sequence[int]:
-        """Record an operator's erasure of the sorted `offsets`. Returns those that had no message."""
+        """Like `_commit_offsets`, for a key. Its operation may have other keys too (`batches.py`)."""
+
+        async def commit(keys: Sequence[KeyErasure]) -> set[int]:
+            all_offsets = sorted({offset for each in keys for offset in each.offsets})
+            plan = await self._plan(request, all_offsets)
+            plan.keys.extend(each.entry for each in keys if each.entry)
+            operation = await self._operation(*self._resolve(request), all_offsets, plan)
+            whole_keys = b"".join(each.whole_key for each in keys)
+            await self._controller.propose(
+                replace(operation, whole_keys=whole_keys, leader_epoch=found.leader_epoch)
+            )
+            return set(plan.empty)
+
+        key = KeyErasure(offsets, erased_key(request.key, offsets[-1]) if offsets else b"", found.whole_key)
+        place = request.stream_id, request.partition, found.leader_epoch
+        with self._audited(request, offsets, context, lambda: key.attempts):
+            return await self._batchers.setdefault(place, KeyBatcher()).erase(key, commit)
+
+    @contextmanager
+    def _audited(
+        self,
+        request: cluster_pb2.DeleteMessagesRequest,
+        offsets: Sequence[int],
+        context: CallContext,
+        attempts: Callable[[], int],
+    ) -> Iterator[None]:
+        """Log the erasure that the block commits. `attempts` tells how often it has begun to do that."""
         client = "" if self._authorizer is None else self._authorizer.client_of(context)
-        plan = await self._plan(request, offsets, checks_keys=found is None)
-        if plan.refusal:
-            raise MetadataError(Reason.FAILED_PRECONDITION, f"nothing was erased: {plan.refusal}")
-        if found is not None and offsets:
-            plan.keys.append(erased_key(request.key, offsets[-1]))
-        stream, metadata = self._resolve(request)
-        operation = await self._operation(stream, metadata, offsets, plan)
-        if found is not None:
-            operation = replace(operation, whole_keys=found.whole_key, leader_epoch=found.leader_epoch)
+        partition = self._resolve(request)[1].id
+        log = partial(log_erasure, client, request.stream, partition, offsets, context.peer)
         try:
-            await self._controller.propose(operation)
+            yield
         except MetadataError as error:
-            if error.code is Reason.INTERNAL:  # the operation may have been committed anyway
-                log_erasure(client, stream.name, metadata.id, offsets, context.peer, certain=False)
+            if error.code is Reason.INTERNAL or attempts() > 1:  # it may have been committed anyway
+                log(certain=False)
             raise
         except trio.Cancelled:
-            log_erasure(client, stream.name, metadata.id, offsets, context.peer, certain=False)
+            if attempts():
+                log(certain=False)
             raise
-        log_erasure(client, stream.name, metadata.id, offsets, context.peer)
-        return plan.empty
+        log()
 
     async def _find_key(self, request: cluster_pb2.DeleteMessagesRequest, deadline: float) -> _FoundKey:
         """Search the replicas for a key. Raises MetadataError."""
@@ -329,13 +367,10 @@ class EraseHandler:
         offsets = sorted({offset for searched in answers.values() for offset in searched.offsets})[
             -MAX_AT_ONCE:
         ]
-        listed = set(metadata.erasures.keys)
-        offsets = (
-            offsets
-            or sorted(
-                offset for offset in metadata.erasures.offsets if erased_key(request.key, offset) in listed
-            )[-1:]
-        )
+        hashes = hashes_of_key(request.key)
+        if not offsets:  # a repeated request reports on the offset that the first one has erased
+            listed = ERASED_KEY.iter_unpack(b"".join(metadata.erasures.keys))
+            offsets = sorted(entry[0] for entry in listed if entry[1:] == hashes)[-1:]
         unsearched = {
             broker: searched.hindrance for broker, searched in answers.items() if searched.hindrance
         }
@@ -347,7 +382,7 @@ class EraseHandler:
         if offsets or has_room_for_keys(self._controller.state.streams.values()):
             leader = answers[metadata.leader]
             last = max([leader.removed_end - 1, *offsets])
-            whole_key = WHOLE_KEY.pack(last, *hashes_of_key(request.key), leader.time)
+            whole_key = WHOLE_KEY.pack(last, *hashes, leader.time)
         return _FoundKey(offsets, whole_key, metadata.leader_epoch, unsearched, set_aside)
 
     async def _search_replicas(

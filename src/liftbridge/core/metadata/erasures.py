@@ -61,14 +61,19 @@ ERASED_KEY = struct.Struct("<qQQ")
 WHOLE_KEY = struct.Struct("<qQQq")
 _OFFSET_OF_KEY = struct.Struct("<q24x")
 _BYTES_OF_KEY = struct.Struct(f"{WHOLE_KEY.size}s")
+# For up to this many keys, searching the record for each is faster than unpacking all of its entries once.
+_MAX_SEARCHED = 8
 EARLIER_OFFSET = struct.Struct("<q")
 # The offset and the timestamp of a restored message, by which the backups of its original recognize it.
 INHERITED = struct.Struct("<qq")
 
 
-def erased_keys(erasures: ErasedOffsetList) -> bytes:
-    """Return a `WHOLE_KEY` for each erased key of a partition, from which `ErasedKeys` is built."""
-    return erasures.whole_keys + _without_times(erasures.keys)
+def erased_keys(erasures: ErasedOffsetList, known: int = 0) -> bytes:
+    """Return a `WHOLE_KEY` for each erased key of a partition, from which `ErasedKeys` is built.
+
+    The first `known` bytes of `whole_keys` are left out.
+    """
+    return erasures.whole_keys[known:] + _without_times(erasures.keys)
 
 
 def _without_times(keys: Iterable[bytes]) -> bytes:
@@ -84,12 +89,18 @@ def end_of_keys(whole_keys: bytes) -> int:
 
 def unrecorded_keys(erasures: ErasedOffsetList, whole_keys: bytes) -> bytes:
     """Return those of `whole_keys` that a partition has not recorded yet, each once and in their order."""
-    if not (given := dict.fromkeys(_BYTES_OF_KEY.iter_unpack(whole_keys))):
-        return b""
-    if len(given) == 1 and whole_keys[: WHOLE_KEY.size] not in erasures.whole_keys:
-        return whole_keys[: WHOLE_KEY.size]  # the usual erasure, for which a search of the bytes is enough
+    given = dict.fromkeys(_BYTES_OF_KEY.iter_unpack(whole_keys))
+    if len(given) <= _MAX_SEARCHED:
+        return b"".join(entry for (entry,) in given if not _has_entry(erasures.whole_keys, entry))
     recorded = set(given).intersection(_BYTES_OF_KEY.iter_unpack(erasures.whole_keys))
     return b"".join(entry[0] for entry in given if entry not in recorded)
+
+
+def _has_entry(whole_keys: bytes, entry: bytes) -> bool:
+    position = whole_keys.find(entry)
+    while position > 0 and position % WHOLE_KEY.size:
+        position = whole_keys.find(entry, position + 1)
+    return position >= 0
 
 
 def has_room_for_keys(streams: Iterable[StreamRecord]) -> bool:
@@ -136,7 +147,7 @@ def check_room(stream: StreamRecord, operation: EraseMessagesOperation) -> None:
     ):
         raise invalid("the list of erased keys is malformed")
     partition = stream.partitions[operation.partition]
-    if len(_with_offsets(partition, operation).offsets) > MAX_REMEMBERED:
+    if len(_divided_offsets(partition, operation)[1]) > MAX_REMEMBERED:
         raise MetadataError(
             Reason.RESOURCE_EXHAUSTED,
             f"nothing was erased: partition {partition.id} of stream {stream.name!r} can track at most "
@@ -148,8 +159,7 @@ def check_room(stream: StreamRecord, operation: EraseMessagesOperation) -> None:
 def with_erased(stream: StreamRecord, operation: EraseMessagesOperation) -> StreamRecord:
     """Return the stream with the operation's offsets recorded as erased. Call `check_room` first."""
     partition = stream.partitions[operation.partition]
-    erasures = _with_whole_keys(_with_offsets(partition, operation), operation.whole_keys)
-    return stream.with_partition(partition._replace(erasures=erasures))
+    return stream.with_partition(partition._replace(erasures=_with_operation(partition, operation)))
 
 
 def check_give_up(stream: StreamRecord, operation: GiveUpOffsetsOperation) -> None:
@@ -172,32 +182,42 @@ def with_given_up(stream: StreamRecord, operation: GiveUpOffsetsOperation) -> St
     return stream.with_partition(partition._replace(erasures=erasures))
 
 
-def _with_offsets(partition: PartitionRecord, operation: EraseMessagesOperation) -> ErasedOffsetList:
+def _divided_offsets(
+    partition: PartitionRecord, operation: EraseMessagesOperation
+) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Return the erased offsets that an operation drops from a partition's list, and the list after it."""
     before = partition.erasures
     offsets = tuple(dict.fromkeys((*before.offsets, *operation.offsets)))
     if offsets == before.offsets:
-        return before
+        return (), offsets
     # Old erasures may be forgotten only if every replica has confirmed them. A replica that was added after
     # the operation was proposed has not, so the operation's confirmation is then ignored.
     confirmed = operation.confirmed if set(partition.replicas) <= set(operation.confirmed_by) else 0
     count = max(0, min(len(offsets) - KEPT, min(confirmed, before.count) - before.forgotten))
-    dropped, kept = offsets[:count], offsets[count:]
+    return offsets[:count], offsets[count:]
+
+
+def _with_operation(partition: PartitionRecord, operation: EraseMessagesOperation) -> ErasedOffsetList:
+    before = partition.erasures
+    dropped, kept = _divided_offsets(partition, operation)
+    if kept == before.offsets:
+        return _with_whole_keys(before, operation.whole_keys)
     after = replace(
         before,
         offsets=kept,
-        forgotten=before.forgotten + count,
-        end=max(before.end, max(offsets) + 1),
+        forgotten=before.forgotten + len(dropped),
+        end=max(before.end, max(dropped + kept) + 1),
         ids=ids_at((*operation.ids, *before.ids), kept),
         keys=keys_at((*operation.keys, *before.keys), kept),
     )
     if not (operation.keeps_earlier or before.earlier):
-        return after
+        return _with_whole_keys(after, operation.whole_keys)
     after = replace(
         after,
         earlier=before.earlier + b"".join(map(EARLIER_OFFSET.pack, dropped)),
         inherited=before.inherited + (operation.inherited if operation.keeps_earlier else b""),
     )
-    return _with_whole_keys(after, _without_times(keys_at(before.keys, dropped)))
+    return _with_whole_keys(after, _without_times(keys_at(before.keys, dropped)) + operation.whole_keys)
 
 
 def _with_whole_keys(erasures: ErasedOffsetList, whole_keys: bytes) -> ErasedOffsetList:

@@ -82,6 +82,27 @@ cdef class ErasedKeys:
         some.keep(self.known.keys, self.known.count, end)
         return some
 
+    def union(self, ErasedKeys other not None):
+        """Return the keys of both sets. This merges them, which is much faster than sorting them again."""
+        cdef ErasedKeys both = ErasedKeys()
+        both.memory = bytearray((self.known.count + other.known.count) * sizeof(erased_key))
+        cdef erased_key* keys = <erased_key*> <char*> both.memory
+        cdef size_t ours = 0, theirs = 0, count = 0
+        cdef int order
+        while ours < self.known.count or theirs < other.known.count:
+            if ours == self.known.count or theirs == other.known.count:
+                order = 1 if ours == self.known.count else -1
+            else:
+                order = compare_erased_keys(&self.known.keys[ours], &other.known.keys[theirs])
+            keys[count] = self.known.keys[ours] if order <= 0 else other.known.keys[theirs]
+            count += 1
+            ours += order <= 0
+            theirs += order >= 0
+        both.known.keys = keys
+        both.known.count = count
+        both.last = max(self.last, other.last)
+        return both
+
     def covers(self, bytes key not None, int64_t offset):
         """Return whether a record with this key and offset is erased."""
         return key_is_erased(&self.known, c_xxh64(<const uint8_t*> key, len(key)), key, len(key), offset)

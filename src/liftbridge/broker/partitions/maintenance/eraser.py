@@ -256,7 +256,8 @@ class LogEraser:
         progress.gone.intersection_update(erasures.offsets)
         if not _has_removed(progress, erasures):
             left = [each for each in erasures.offsets if each not in progress.gone]
-            progress.keys_end = end_of_keys(erasures.whole_keys)
+            new_keys = erasures.whole_keys[progress.keys_gone :]
+            progress.keys_end = max(progress.keys_end, end_of_keys(new_keys))
             has_reached_keys = progress.keys_end <= log.next_offset
             done = await trio.to_thread.run_sync(partial(log.erasure.erase, left, self._throttle))
             progress.gone.update(done.gone)

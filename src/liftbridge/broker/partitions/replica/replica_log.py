@@ -139,6 +139,7 @@ class ReplicaLog(ReplicaLogBase):
 
     # Slots save memory: instances with more than 30 attributes cannot use key-sharing dicts.
     __slots__ = (
+        "_hidden_key_bytes",
         "_last_bounds",
         "_last_count",
         "_last_size",
@@ -199,6 +200,7 @@ class ReplicaLog(ReplicaLogBase):
         self.on_cleanable: Callable[[], None] | None = None
         self.recorded: int | None = self.high_watermark
         self._log: Log | None = None
+        self._hidden_key_bytes = 0  # how much of the metadata's `whole_keys` the open log has been given
         self.reader: LogReader | None = None
         self._last_bounds: tuple[int, int] | None = None
         self._last_count: MessageCount | None = None
@@ -338,6 +340,7 @@ class ReplicaLog(ReplicaLogBase):
         )
         self.reader = self._log.reader
         self._log.configure(self.settings.log)  # the settings may have changed in the meantime
+        self._hidden_key_bytes = 0
         self._log.writer.on_segment_full = self.notify_cleaner
         self.sync_times.continue_at(self._log.next_offset)
         known = max(self.high_watermark + 1, self._log.promised.committed)
@@ -378,7 +381,9 @@ class ReplicaLog(ReplicaLogBase):
         if log is None:
             self.removal_due_ns = 0
             return
-        log.hide(tuple(sorted(erasures.offsets)), self.metadata.purged, erased_keys(erasures))
+        new_keys = erased_keys(erasures, known=self._hidden_key_bytes)
+        log.hide(tuple(sorted(erasures.offsets)), self.metadata.purged, new_keys)
+        self._hidden_key_bytes = len(erasures.whole_keys)
         if erasures.hides_messages:
             ids = sorted(map(ERASED_ID.unpack, erasures.ids))
             log.deduplication.set_erased(
