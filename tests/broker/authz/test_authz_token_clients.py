@@ -10,6 +10,7 @@ import trio
 import trio.testing
 
 from liftbridge.broker.authz import TokenAuthenticator, token_clients
+from liftbridge.core.metadata.access import AccessTable, ChangeAccessOperation, StoredToken
 from liftbridge.net.rpc import AdmissionPendingException, CallContext, RpcFailedError, StatusCode
 from liftbridge.protocol import token_file as tokens
 from liftbridge.protocol.token_file import NEVER, TokenEntry, TokenFileError
@@ -183,3 +184,19 @@ async def test_cache_of_wrong_tokens_is_bounded(path, monkeypatch):
             assert clients.identify(call(f"{spelled} {token}")) == entry.name
         await refused(clients, f"Bearer {token}x")
     assert (len(clients._known), len(clients._wrong)) == (5, 3)
+
+
+async def test_revocation_of_a_stored_token_indexes_no_other(path):
+    made = [*(tokens.with_token(f"client{number}", NEVER) for number in range(50)), cheap_password()]
+    table = AccessTable(tokens=[StoredToken(entry) for entry, _ in made])
+    clients = TokenAuthenticator(path)
+    clients.use_stored(table)
+    for entry, secret in made[0], made[-1]:
+        assert await identified(clients, call(f"Bearer {secret}")) == entry.name
+        revocation = ChangeAccessOperation(tokens=(StoredToken(entry.ending_by(tokens.REVOKED)),))
+        table.apply(revocation)
+        with mock.patch.object(token_clients, "_secret_of", wraps=token_clients._secret_of) as indexed:
+            clients.use_stored(table, revocation.tokens)
+        assert indexed.call_count < 10
+        await refused(clients, f"Bearer {secret}")
+    assert clients.identify(call(f"Bearer {made[1][1]}")) == "client1"

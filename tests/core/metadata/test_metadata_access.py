@@ -1,6 +1,8 @@
 """The stored tokens and grants: their operation, their limits, snapshots and the recovery of a cluster."""
 
 import uuid
+from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -95,3 +97,26 @@ def test_administrator_needs_the_role_and_a_way_to_log_in():
     file = marked, replaced, expired
     assert table.administrators(file, NOW, has_certificates=False) == {"marked", "stored"}
     assert "certificate" in table.administrators(file, NOW, has_certificates=True)
+
+
+def test_search_for_administrators_reads_only_their_tokens():
+    table = AccessTable([Grant("root", "admin")], [token("root"), *(token(f"c{each}") for each in range(20))])
+    promotion = ChangeAccessOperation(add=(Grant("new", "admin"),), remove=(Grant("root", "admin"),))
+    later = table.after(replace(promotion, tokens=(token("new"),)))
+    with mock.patch.object(StoredToken, "is_valid", autospec=True, side_effect=StoredToken.is_valid) as read:
+        assert [each.administrators([], NOW, has_certificates=False) for each in (table, later)] == [
+            {"root"},
+            {"new"},
+        ]
+    assert read.call_count == 2
+
+
+def test_forgotten_token_is_no_longer_one_of_its_client(monkeypatch):
+    monkeypatch.setattr(access, "MAX_TOKENS", 2)
+    table, new = AccessTable(tokens=[ended(token("ann")), ended(token("bob"))]), (token("ann"), token("eve"))
+    table.apply(ChangeAccessOperation(tokens=new, time=NOW))
+    assert [list(table.tokens_of(name).values()) for name in ("ann", "bob", "eve")] == [
+        [new[0]],
+        [],
+        [new[1]],
+    ]

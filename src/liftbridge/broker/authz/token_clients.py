@@ -68,14 +68,18 @@ class TokenAuthenticator:
     def use_stored(self, stored: AccessTable, changed: Sequence[StoredToken] | None = None) -> None:
         """Put the cluster's tokens into force, beside those of the file. Call it whenever they change.
 
-        `changed` are the only tokens that differ from the last call. If all are new, the others are not read.
+        `changed` are the only tokens that differ from the last call. The others are then not read, unless
+        the file has one of the changed ones.
         """
         self._stored = stored
-        changes_old = any(each.of_file or _secret_of(each.entry) in self._entries for each in changed or ())
+        records = [stored.tokens.get(each.entry.hashed, each) for each in changed or ()]
+        file_secrets = set(map(_secret_of, self.file_entries))
+        concerns_file = any(each.of_file or _secret_of(each.entry) in file_secrets for each in records)
         # Only a new index drops the expired tokens that the cluster has forgotten.
         is_bloated = len(self._entries) > 2 * (len(stored.tokens) + len(self.file_entries))
-        if changed is not None and not changes_old and not is_bloated:
-            self._add([each.entry for each in changed])
+        if changed is not None and not concerns_file and not is_bloated:
+            for each in records:
+                self._replace(each.entry)
             return
         self._entries = {}
         self._tokens: dict[bytes, list[TokenEntry]] = {}
@@ -90,6 +94,15 @@ class TokenAuthenticator:
             for text, entry in self._known.items()
             if (current := self._entries.get(_secret_of(entry))) is not None
         }
+
+    def _replace(self, entry: TokenEntry) -> None:
+        """Add an entry, in the place of the one with its secret if there is one."""
+        if (old := self._entries.pop(_secret_of(entry), None)) is not None:
+            (self._tokens[old.digest[:_INDEX_BYTES]] if old.digest else self._passwords[old.name]).remove(old)
+            for text, known in self._known.items():
+                if known.name == entry.name and _secret_of(known) == _secret_of(entry):
+                    self._known[text] = entry
+        self._add([entry])
 
     def _add(self, entries: Sequence[TokenEntry]) -> None:
         now = time.time()

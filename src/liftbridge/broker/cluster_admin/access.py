@@ -271,7 +271,7 @@ class AccessAdmin:
     def _tokens_of(self, client: str, token_id: str, reports: Reports) -> list[StoredToken]:
         """Return a client's tokens in the metadata and in files, also revoked ones. There is at least one."""
         table = self._state.access
-        found = {key: token for key, token in table.tokens.items() if token.entry.name == client}
+        found = table.tokens_of(client)
         for report in reports.values():
             lines = (line for line in report.file_tokens if line.startswith(f"{client} "))
             for entry in table.limited(map(parse_entry, lines)):

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, NamedTuple
 
 from liftbridge.core.metadata.operation_format import OperationError, envelope
@@ -114,6 +115,10 @@ class AccessTable:
         self.tokens = {token.entry.hashed: token for token in tokens}
         self._grants = {client: frozenset(some) for client, some in _by_client(grants).items()}
         self._grant_count = sum(map(len, self._grants.values()))
+        self._granted_admin = {client for client in self._grants if self.has(Grant(client, ADMIN))}
+        self._hashes: dict[str, tuple[str, ...]] = {}  # of each client's tokens
+        for key, token in self.tokens.items():
+            self._index(token.entry.name, key)
 
     @property
     def is_empty(self) -> bool:
@@ -130,6 +135,10 @@ class AccessTable:
 
     def grants_of(self, client: str) -> frozenset[Grant]:
         return self._grants.get(client, _NO_GRANTS)
+
+    def tokens_of(self, client: str) -> dict[str, StoredToken]:
+        """Return the part of `tokens` that belongs to a client."""
+        return {key: self.tokens[key] for key in self._hashes.get(client, ())}
 
     def has(self, grant: Grant) -> bool:
         return grant in self.grants_of(grant.client)
@@ -154,9 +163,12 @@ class AccessTable:
         """
         entries = [entry for entry in file_entries if entry.expires > now and entry.hashed not in self.tokens]
         known = {entry.name for entry in entries}
-        known.update(token.entry.name for token in self.tokens.values() if token.is_valid(now))
         granted = {
-            name for name in (self._grants if has_certificates else known) if self.has(Grant(name, ADMIN))
+            name
+            for name in self._granted_admin
+            if has_certificates
+            or name in known
+            or any(token.is_valid(now) for token in self.tokens_of(name).values())
         }
         return granted | {entry.name for entry in entries if entry.is_admin}
 
@@ -166,6 +178,8 @@ class AccessTable:
         table.tokens = dict(self.tokens)
         table._grants = dict(self._grants)
         table._grant_count = self._grant_count
+        table._granted_admin = set(self._granted_admin)
+        table._hashes = dict(self._hashes)
         table.apply(operation)
         return table
 
@@ -194,17 +208,28 @@ class AccessTable:
             if grants := before.union(added[client]).difference(removed[client]):
                 self._grants[client] = grants
             self._grant_count += len(grants) - len(before)
+            if Grant(client, ADMIN) in grants:
+                self._granted_admin.add(client)
+            else:
+                self._granted_admin.discard(client)
         for token in operation.tokens:
+            if token.entry.hashed not in self.tokens:
+                self._index(token.entry.name, token.entry.hashed)
             known = self.tokens.get(token.entry.hashed, token)
             self.tokens[token.entry.hashed] = known._replace(entry=known.entry.ending_by(token.entry.expires))
         if operation.tokens and (excess := len(self.tokens) - MAX_TOKENS) > 0:
-            ended = [
+            ended = (
                 key
                 for key, each in self.tokens.items()
                 if not (each.of_file or each.is_valid(operation.time))
-            ]
-            for key in ended[:excess]:
-                del self.tokens[key]
+            )
+            for key in list(islice(ended, excess)):
+                client = self.tokens.pop(key).entry.name
+                if others := tuple(each for each in self._hashes.pop(client) if each != key):
+                    self._hashes[client] = others
+
+    def _index(self, client: str, hashed: str) -> None:
+        self._hashes[client] = (*self._hashes.get(client, ()), hashed)
 
 
 def _by_client(grants: Iterable[Grant]) -> defaultdict[str, list[Grant]]:
