@@ -108,3 +108,44 @@ def test_table_memory_is_bounded(tmp_path):
     assert isinstance(table._database, sqlite3.Connection)
     (pages,) = table._database.execute("PRAGMA cache_size").fetchone()
     assert -pages << 10 == CACHE_BYTES
+
+
+class CountedKey(bytes):
+    """A key that counts how many keys are compared with it."""
+
+    comparisons = 0
+
+    def __lt__(self, other):
+        self.comparisons += 1
+        return super().__lt__(other)
+
+
+async def test_page_examines_only_the_keys_that_it_returns(partition, tmp_path):
+    index = CursorIndex(partition, 10 * CACHE_BYTES, tmp_path)
+    for numbers in range(0, 2000, 2), range(1, 20, 2):  # many new keys, and then few
+        for number in numbers:
+            partition.log.set(b"g%d,s" % number, number)
+        for prefix, most, expected in (b"g2,", 10, [b"g2,s"]), (b"g", 1, [b"g0,s"]):
+            after, examined = CountedKey(), []
+            page, _ = await index.page(prefix, lambda key: not examined.append(key), after, most)  # noqa: B023
+            assert list(page) == examined == expected
+            assert after.comparisons < 20
+
+
+async def test_pages_have_each_cursor_once_across_evictions(partition, tmp_path):
+    chosen, expected = random.Random(1), {}
+    index = CursorIndex(partition, MEMORY, tmp_path)
+    for _ in range(6):
+        for step in range(chosen.choice([20, 400])):
+            key = b"%s%d" % (chosen.choice([b"a", b"b", b"c"]), chosen.randrange(300))
+            expected[key] = None if chosen.random() < 0.2 else step
+            partition.log.set(key, expected[key])
+        await index.fetch(chosen.choice(list(expected)))
+        listed, after = [], None
+        while after != b"":
+            page, after = await index.page(b"b", bool, after or b"", 25)
+            listed += [(key, position.offset) for key, position in page.items()]
+        assert listed == sorted(
+            each for each in expected.items() if each[0][:1] == b"b" and each[1] is not None
+        )
+    assert index.table is not None

@@ -24,8 +24,10 @@ from __future__ import annotations
 
 import logging
 import time
+from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
+from itertools import filterfalse, takewhile
 from pathlib import Path
 
 import trio
@@ -47,6 +49,8 @@ MAX_EARLY = 1024
 READ_BYTES = 262_144
 # How many keys `page` examines before yielding to other tasks.
 KEYS_PER_SLICE = 4096
+# Up to this many new keys are inserted into the sorted ones singly, because sorting compares all of them.
+_MAX_INSERTED = 256
 
 _logger = logging.getLogger("liftbridge.cursors")
 
@@ -74,6 +78,9 @@ class CursorIndex:
         self._directory = directory
         self._max_bytes = max(max_bytes - CACHE_BYTES, max_bytes // 2)
         self._cursors: OrderedDict[bytes, CursorPosition | None] = OrderedDict()
+        # Each key of `_cursors` is in one of these lists, so that a page reads only the keys with its prefix.
+        self._sorted_keys: list[bytes] = []
+        self._new_keys: list[bytes] = []
         self._bytes = 0
         self._evicting: dict[bytes, CursorPosition | None] = {}  # being evicted to the table
         self.damage = ""
@@ -147,9 +154,11 @@ class CursorIndex:
         await self.catch_up()
         async with self._changing:  # prevents evictions while the page is collected
             positions: dict[bytes, CursorPosition | None] = {}
-            for number, key in enumerate(list(self._cursors), 1):
-                if key > after and key.startswith(prefix) and matches(key):
+            for number, key in enumerate(self._keys_after(prefix, after), 1):
+                if matches(key):
                     positions[key] = self._cursors[key]
+                    if len(positions) == most:
+                        break
                 if number % KEYS_PER_SLICE == 0:
                     await trio.lowlevel.checkpoint()
             if self.table is not None:
@@ -159,6 +168,19 @@ class CursorIndex:
         chosen = {key: position for key in keys[:most] if (position := positions[key]) is not None}
         # After a full page, always return a continuation key, because the table may hold more cursors.
         return chosen, keys[most - 1] if len(keys) >= most else b""
+
+    def _keys_after(self, prefix: bytes, after: bytes) -> Iterator[bytes]:
+        """Return the keys in memory that have a prefix and follow `after`, in order. Needs the lock."""
+        keys = self._sorted_keys
+        if len(self._new_keys) <= _MAX_INSERTED:
+            for key in self._new_keys:
+                insort(keys, key)
+        else:
+            keys += self._new_keys
+            keys.sort()
+        self._new_keys.clear()
+        places = range(max(bisect_left(keys, prefix), bisect_right(keys, after)), len(keys))
+        return takewhile(lambda key: key.startswith(prefix), map(keys.__getitem__, places))
 
     async def catch_up(self) -> None:
         """Process the committed messages that are not in the index yet. Raises LogError or OSError."""
@@ -194,6 +216,8 @@ class CursorIndex:
             f"the log of the cursors is damaged and may have lost this cursor; set it again: {error}"
         )
         self._cursors.clear()
+        self._sorted_keys.clear()
+        self._new_keys.clear()
         self._bytes = 0
         self.table = None
         self._early.clear()
@@ -202,6 +226,7 @@ class CursorIndex:
     def _put(self, key: bytes, position: CursorPosition | None) -> None:
         if key not in self._cursors:
             self._bytes += len(key) + ENTRY_BYTES
+            self._new_keys.append(key)
         self._cursors[key] = position
         self._cursors.move_to_end(key)
 
@@ -212,6 +237,8 @@ class CursorIndex:
                 key, position = self._cursors.popitem(last=False)
                 self._bytes -= len(key) + ENTRY_BYTES
                 self._evicting[key] = position
+            for keys in self._sorted_keys, self._new_keys:
+                keys[:] = filterfalse(self._evicting.__contains__, keys)
             await trio.to_thread.run_sync(self._evict)
             self._evicting = {}
 

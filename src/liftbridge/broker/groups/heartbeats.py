@@ -257,7 +257,7 @@ class GroupHeartbeatHandler:
     # -- changes of the metadata -------------------------------------------------------------------------
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        for group_id in changed_groups(self._controller.state, index, operation, outcome):
+        for group_id in changed_groups(self._controller.state, operation, outcome):
             self._update(group_id, has_missed_changes=False)
 
     def _on_snapshot(self) -> None:

@@ -148,7 +148,9 @@ class PatternSubscriber:
             streams, self._changed_streams = self._changed_streams, set()
             groups, self._changed_groups = self._changed_groups, set()
             reported, problems = problems, {}
-            for group_id in [name for name, group in self._state.groups.items() if self._follows(group)]:
+            known = self._state.groups
+            concerned = known if streams else sorted(name for name in groups if name in known)
+            for group_id in [name for name in concerned if self._follows(known[name])]:
                 try:
                     await self._update(group_id, None if group_id in groups else streams)
                 except MetadataError as error:  # noqa: PERF203

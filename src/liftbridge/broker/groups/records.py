@@ -59,10 +59,10 @@ def check_epoch(group: ConsumerGroupRecord, epoch: int) -> None:
         )
 
 
-def changed_groups(state: ClusterState, index: int, operation: Operation, outcome: Outcome) -> list[str]:
+def changed_groups(state: ClusterState, operation: Operation, outcome: Outcome) -> list[str]:
     """Return the ids of the groups that have begun, ended or got a new epoch."""
     if isinstance(outcome, ConsumerGroupRecord):
         return [outcome.group_id]
     if isinstance(operation, CreateStreamOperation | DeleteStreamOperation | AddPartitionsOperation):
-        return [group.group_id for group in state.groups.values() if group.epoch == index]
+        return state.groups_of(operation.name)
     return []

@@ -40,7 +40,7 @@ class RevocationSupervisor:
 
     def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         """Handle an applied operation."""
-        for group_id in changed_groups(self._controller.state, index, operation, outcome):
+        for group_id in changed_groups(self._controller.state, operation, outcome):
             self._update(group_id)
 
     def on_snapshot(self) -> None:

@@ -9,7 +9,8 @@ pending job therefore records the lowest offset at which its dead letter may alr
 dead-letter stream searches from that offset before it appends. While a queue stores a large backlog, that
 leader remembers what it has found, so that it reads each dead letter only once.
 
-Tests: tests/system/server/test_server_queues.py, tests/virtual/test_virtual_consumers.py.
+Tests: tests/system/server/test_server_queues.py, tests/virtual/test_virtual_consumers.py,
+tests/virtual/test_virtual_growth.py.
 """
 
 from __future__ import annotations

@@ -225,6 +225,10 @@ class ConsumerGroupTable:
         """A live view of the number of consumer groups that each broker coordinates."""
         return MappingProxyType(self._coordinated)
 
+    def subscribed_to(self, stream: str) -> list[str]:
+        """Return the ids of the groups that have a member with a subscription to a stream."""
+        return list(self._groups_by_stream.get(stream, ()))
+
     def check(self, operation: GroupOperation, streams: Mapping[str, StreamRecord]) -> None:
         """Raise MetadataError if a consumer group operation cannot be applied."""
         group = self._groups.get(operation.group_id)
@@ -290,7 +294,7 @@ class ConsumerGroupTable:
     def stream_changed(self, index: int, name: str, streams: Mapping[str, StreamRecord]) -> None:
         """Rebalance the groups subscribed to a stream that was created, deleted or given more partitions."""
         budget = RebalanceBudget(BALANCING)
-        for group_id in list(self._groups_by_stream.get(name, ())):
+        for group_id in self.subscribed_to(name):
             group = replace(self._groups[group_id], epoch=index)
             self._put(_balanced(group, streams, budget))
 

@@ -195,6 +195,10 @@ class ClusterState:
         """A live view of the UUIDs of recently deleted streams, the newest last."""
         return self._deleted.keys()
 
+    def groups_of(self, name: str) -> list[str]:
+        """Return the ids of the consumer groups that are subscribed to a stream, even to a deleted one."""
+        return self._groups.subscribed_to(name)
+
     def deletion_of(self, name: str) -> int:
         """Return the index at which the previous stream of this name was deleted, or 0 if unknown."""
         stream = self._streams.get(name)

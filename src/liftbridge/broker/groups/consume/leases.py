@@ -124,7 +124,7 @@ class LeaseRenewer:
                 member.on_renewed(sent)
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        for group_id in changed_groups(self._state, index, operation, outcome):
+        for group_id in changed_groups(self._state, operation, outcome):
             self._wake_changed(group_id)
 
     def _on_snapshot(self) -> None:
