@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import logging
 import math
+import operator
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
@@ -311,8 +312,9 @@ def _complete(partition: PartitionReplica, progress: _ErasureProgress) -> int:
     completed."""
     erasures = partition.metadata.erasures
     committed = partition.replica_log.high_watermark
-    complete = takewhile(lambda each: each in progress.gone and each <= committed, erasures.offsets)
-    return erasures.forgotten + sum(1 for _ in complete)
+    # Each waiting call asks this after each attempt, so it runs no bytecode for each offset.
+    gone = takewhile(progress.gone.__contains__, erasures.offsets)
+    return erasures.forgotten + len(list(takewhile(partial(operator.ge, committed), gone)))
 
 
 def _is_due(partition: PartitionReplica, progress: _ErasureProgress) -> bool:
