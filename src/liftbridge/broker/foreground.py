@@ -26,6 +26,7 @@ from liftbridge.broker.obs.endpoint import MonitoringEndpoint
 from liftbridge.broker.services import ServerStartError, ServiceRegistry
 from liftbridge.net.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
 from liftbridge.net.poller import MonotonicClock
+from liftbridge.util.allocator import share_one_arena
 from liftbridge.util.cgroups import memory_limit
 from liftbridge.util.launcher import ServerReadyNotification
 from liftbridge.util.nurseries import background
@@ -60,6 +61,7 @@ def run_in_foreground(
     # Startup creates little garbage. At the default threshold, collections take a tenth of its time.
     thresholds = gc.get_threshold()
     gc.set_threshold(STARTUP_GC_THRESHOLD)
+    share_one_arena()
     config = load(path, flags, os.environ, memory_limit())
     logs.setup(
         config.logging.level,
