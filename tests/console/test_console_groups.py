@@ -48,7 +48,8 @@ def test_a_member_is_shown_with_what_it_reads(console, stubs):
     found = console.get("group", id="workers")
     assert found["members"] == [{"id": "one", "streams": {"shared-work": [0, 1]}}]
     assert {each["member"] for each in found["positions"]} == {"one"}
-    assert "members" in console.do("reset-group", 409, group="workers", to="earliest")["error"]
+    refused = console.do("reset-group", 409, group="workers", stream="shared-work", to="earliest")
+    assert "members" in refused["error"]
 
 
 def test_a_reset_shows_its_plan_and_does_it(console, billing):
