@@ -173,7 +173,6 @@ async def test_backlog_comes_back_from_nats_only_if_another_stream_needs_it(clus
         assert metric(cluster, "copies_returned_total") < len(values) / 2
 
 
-@pytest.mark.sample("none", "kill", "pause")
 @pytest.mark.parametrize("event", ["none", "stop", "kill", "pause"])
 @scenario
 async def test_single_server_sends_what_it_owes_when_nats_is_back(cluster, event):
@@ -390,7 +389,6 @@ async def test_messages_from_while_the_copies_were_off_are_never_sent(cluster):
         await expect(received, [b"0", b"2"])
 
 
-@pytest.mark.sample("freeze-25")
 @pytest.mark.parametrize(("fault", "seconds"), [("kill", "60"), ("freeze", "25")])
 @scenario
 async def test_outage_of_nats_delays_only_the_copies(cluster, fault, seconds):
