@@ -13,7 +13,7 @@ SOURCES := $(PYX) $(PER_MESSAGE).py $(shell find src -name '*.pxd' -o -name '*.p
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-all test-long mutants torture sim search planted-bugs chaos model sim-bugs fuzz compatibility check docs proto bench bench-check wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-all prebuild test-long mutants torture sim search planted-bugs chaos model sim-bugs fuzz compatibility check docs proto bench bench-check wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -92,10 +92,12 @@ test: build $(VENV)/.test
 
 # The long tests get fewer workers, because many of them keep a whole cluster busy.
 test-all: WORKERS = $(shell expr $(CORES) + 4)
-test-all: test
-	@$(BIN)/python tests/support/prebuild.py
+test-all: test prebuild
 	$(PYTEST_BY_FILE) --suite extended -m "not long"
 	$(BIN)/python -m pytest --numprocesses 3 --suite extended -m long
+
+prebuild: $(VENV)/.test
+	@$(BIN)/python tests/support/prebuild.py
 
 test-long: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
 test-long: WORKERS = $(CORES)
