@@ -1,7 +1,7 @@
 """Oversized and repetitive requests to every RPC are answered or refused, with little memory.
 
 The cases come from the descriptors (`large_requests.py`), so a new RPC or field is covered by itself. All use
-one server, in the order of the table in test_every_rpc.py, whose rows create what later ones need.
+one server, in the order of the table in every_rpc.py, whose rows create what later ones need.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Any
 import grpc
 import pytest
 from calls import TIMEOUT, create, nullable, publish
+from every_rpc import METHODS, ROWS
 from harness import Server
 from large_requests import Case, cases
-from test_every_rpc import METHODS, ROWS
 
 from liftbridge.proto import api_pb2 as api
 from liftbridge.proto import cluster_pb2 as cluster
