@@ -133,7 +133,7 @@ class DescribeReadersHandler:
         sent: dict[MemberPartition, positions_pb2.MemberProgress] = {}
 
         async def find_sent() -> None:
-            if self._state.groups:
+            if self._state.groups_of(stream.name):
                 sent.update(await self._members.of_stream(stream.name))
 
         async with trio.open_nursery() as nursery:
