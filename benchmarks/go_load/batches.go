@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"go_load/fatal"
 	stubs "liftbridge.invalid/sdk/pb"
 )
 
@@ -34,7 +35,7 @@ type stubsClient struct{ stubs.APIClient }
 
 // With gRPC's default buffers of 32 KiB, each batch would take many system calls.
 func dialStubs(address string) stubs.APIClient {
-	return stubs.NewAPIClient(must(grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()),
+	return stubs.NewAPIClient(fatal.Must(grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithWriteBufferSize(512<<10), grpc.WithReadBufferSize(512<<10),
 		grpc.WithStaticStreamWindowSize(4<<20), grpc.WithStaticConnWindowSize(4<<20))))
 }
@@ -43,11 +44,11 @@ func dialStubs(address string) stubs.APIClient {
 // program fails, because the servers would then stop sending copies.
 func subscribeOnNATS(subject string) {
 	disconnected := nats.DisconnectErrHandler(func(_ *nats.Conn, err error) { log.Fatal("NATS has disconnected the subscriber: ", err) })
-	connection := must(nats.Connect(*subscriber, disconnected))
+	connection := fatal.Must(nats.Connect(*subscriber, disconnected))
 	for _, pattern := range []string{subject, subject + ".*"} {
-		check(must(connection.Subscribe(pattern, func(*nats.Msg) { copiesDue.Add(-1) })).SetPendingLimits(-1, -1))
+		fatal.Check(fatal.Must(connection.Subscribe(pattern, func(*nats.Msg) { copiesDue.Add(-1) })).SetPendingLimits(-1, -1))
 	}
-	check(connection.Flush())
+	fatal.Check(connection.Flush())
 }
 
 var copiesDue atomic.Int64
@@ -71,8 +72,8 @@ func (c *stubsClient) create(stream string) {
 		subscribeOnNATS(stream)
 	}
 	request := &stubs.CreateStreamRequest{Name: stream, Subject: stream, ReplicationFactor: int32(*replicas), Partitions: int32(*partitions)}
-	must(c.CreateStream(background, request))
-	metadata := must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}}))
+	fatal.Must(c.CreateStream(background, request))
+	metadata := fatal.Must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}}))
 	for _, broker := range metadata.Brokers {
 		if broker.Id == metadata.StreamMetadata[0].Partitions[0].Leader {
 			c.APIClient = dialStubs(fmt.Sprintf("%s:%d", broker.Host, broker.Port))
@@ -81,7 +82,7 @@ func (c *stubsClient) create(stream string) {
 }
 
 func (c *stubsClient) delete(stream string) {
-	must(c.DeleteStream(background, &stubs.DeleteStreamRequest{Name: stream}))
+	fatal.Must(c.DeleteStream(background, &stubs.DeleteStreamRequest{Name: stream}))
 }
 
 func (c *stubsClient) publishAll(stream string, value []byte, count int) int {
@@ -92,7 +93,7 @@ func (c *stubsClient) publishAll(stream string, value []byte, count int) int {
 func publishBatches(c stubs.APIClient, stream string, partition int32, count int, message func(int) *stubs.BatchMessage) (sent int) {
 	ctx, cancel := context.WithCancel(background)
 	defer cancel()
-	call := must(c.PublishBatches(ctx))
+	call := fatal.Must(c.PublishBatches(ctx))
 	batchSize := max(1, min(*batchBytes / *size, *window/4, 10_000))
 	for acked := 0; ; {
 		next := batchSize
@@ -107,11 +108,11 @@ func publishBatches(c stubs.APIClient, stream string, partition int32, count int
 			for i := range batch {
 				batch[i] = message(sent + i)
 			}
-			check(call.Send(&stubs.PublishBatchRequest{Stream: stream, Partition: partition, AckPolicy: stubs.AckPolicy_ALL, Messages: batch}))
+			fatal.Check(call.Send(&stubs.PublishBatchRequest{Stream: stream, Partition: partition, AckPolicy: stubs.AckPolicy_ALL, Messages: batch}))
 			sent += len(batch)
 			continue
 		}
-		response := must(call.Recv())
+		response := fatal.Must(call.Recv())
 		if response.Error != nil || len(response.Refusals) > 0 {
 			log.Fatal("messages were refused: ", response.Error, response.Refusals)
 		}
@@ -122,9 +123,9 @@ func publishBatches(c stubs.APIClient, stream string, partition int32, count int
 func (c *stubsClient) replay(stream string, count int) {
 	ctx, cancel := context.WithCancel(background)
 	defer cancel()
-	call := must(c.SubscribeBatches(ctx, &stubs.SubscribeRequest{Stream: stream, StartPosition: stubs.StartPosition_EARLIEST}))
+	call := fatal.Must(c.SubscribeBatches(ctx, &stubs.SubscribeRequest{Stream: stream, StartPosition: stubs.StartPosition_EARLIEST}))
 	for count > 0 {
-		count -= len(must(call.Recv()).Records)
+		count -= len(fatal.Must(call.Recv()).Records)
 	}
 }
 
@@ -139,7 +140,7 @@ func connectKafka() kafkaClient {
 	if !*linger {
 		options = append(options, kgo.ProducerLinger(0))
 	}
-	return kafkaClient{must(kgo.NewClient(options...))}
+	return kafkaClient{fatal.Must(kgo.NewClient(options...))}
 }
 
 // In a cluster that has just started, a server may listen before the others have registered.
@@ -151,30 +152,30 @@ func (c kafkaClient) create(topic string) {
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(100 * time.Millisecond) {
 		_, err := kadm.NewClient(c.Client).CreateTopic(background, int32(*partitions), int16(*replicas), config, topic)
 		if !errors.Is(err, kerr.InvalidReplicationFactor) || time.Now().After(deadline) {
-			check(err)
+			fatal.Check(err)
 			return
 		}
 	}
 }
 
 func (c kafkaClient) delete(topic string) {
-	must(kadm.NewClient(c.Client).DeleteTopic(background, topic))
+	fatal.Must(kadm.NewClient(c.Client).DeleteTopic(background, topic))
 }
 
 func (c kafkaClient) publishAll(topic string, value []byte, count int) (sent int) {
 	for ; goesOn(sent, count); sent++ {
-		c.Produce(background, &kgo.Record{Topic: topic, Value: value}, func(_ *kgo.Record, err error) { check(err) })
+		c.Produce(background, &kgo.Record{Topic: topic, Value: value}, func(_ *kgo.Record, err error) { fatal.Check(err) })
 	}
-	check(c.Flush(background))
+	fatal.Check(c.Flush(background))
 	return sent
 }
 
 func (c kafkaClient) replay(topic string, count int) {
 	start := map[string]map[int32]kgo.Offset{topic: {0: kgo.NewOffset().At(0)}}
-	consumer := must(kgo.NewClient(kgo.SeedBrokers(*address), promptMetadata, kgo.ConsumePartitions(start), kgo.FetchMaxPartitionBytes(int32(*fetchBytes))))
+	consumer := fatal.Must(kgo.NewClient(kgo.SeedBrokers(*address), promptMetadata, kgo.ConsumePartitions(start), kgo.FetchMaxPartitionBytes(int32(*fetchBytes))))
 	for count > 0 {
 		fetches := consumer.PollFetches(background)
-		check(fetches.Err())
+		fatal.Check(fetches.Err())
 		count -= fetches.NumRecords()
 	}
 	go consumer.Close() // it may wait for the server, which is not part of the replay

@@ -18,6 +18,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"go_load/fatal"
 	stubs "liftbridge.invalid/sdk/pb"
 )
 
@@ -47,7 +48,7 @@ type eventClient interface {
 
 // dialBroker connects to one of the servers, which are taken in rotation.
 func (c *stubsClient) dialBroker(stream string, number int) stubs.APIClient {
-	brokers := must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}})).Brokers
+	brokers := fatal.Must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}})).Brokers
 	broker := brokers[number%len(brokers)]
 	return dialStubs(fmt.Sprintf("%s:%d", broker.Host, broker.Port))
 }
@@ -63,7 +64,7 @@ func (c *stubsClient) producer(stream string, number int) eventProducer {
 
 // dialLeaders returns a client for each partition, with one connection for each server.
 func dialLeaders(c stubs.APIClient, stream string) map[int32]stubs.APIClient {
-	metadata := must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}}))
+	metadata := fatal.Must(c.FetchMetadata(background, &stubs.FetchMetadataRequest{Streams: []string{stream}}))
 	servers := map[string]stubs.APIClient{}
 	for _, broker := range metadata.Brokers {
 		servers[broker.Id] = dialStubs(fmt.Sprintf("%s:%d", broker.Host, broker.Port))
@@ -77,22 +78,22 @@ func dialLeaders(c stubs.APIClient, stream string) map[int32]stubs.APIClient {
 
 func (c *stubsClient) follow(ctx context.Context, stream string, received func(int)) {
 	for partition, leader := range dialLeaders(c, stream) {
-		call := must(leader.SubscribeBatches(ctx,
+		call := fatal.Must(leader.SubscribeBatches(ctx,
 			&stubs.SubscribeRequest{Stream: stream, Partition: partition, StartPosition: stubs.StartPosition_EARLIEST}))
 		go func() {
 			for batch, err := call.Recv(); ctx.Err() == nil; batch, err = call.Recv() {
-				received(len(must(batch, err).Records))
+				received(len(fatal.Must(batch, err).Records))
 			}
 		}()
 	}
 }
 
 func (c *stubsClient) join(ctx context.Context, stream string, number int, received func(int)) {
-	call := must(c.dialBroker(stream, number).Consume(ctx))
-	check(call.Send(&stubs.ConsumeRequest{Open: &stubs.ConsumeOpen{GroupId: rand.Text(), Streams: []string{stream}}}))
+	call := fatal.Must(c.dialBroker(stream, number).Consume(ctx))
+	fatal.Check(call.Send(&stubs.ConsumeRequest{Open: &stubs.ConsumeOpen{GroupId: rand.Text(), Streams: []string{stream}}}))
 	go func() {
 		for response, err := call.Recv(); ctx.Err() == nil; response, err = call.Recv() {
-			received(len(must(response, err).Records))
+			received(len(fatal.Must(response, err).Records))
 			call.Send(&stubs.ConsumeRequest{Commit: response.Id}) // Recv reports its errors
 		}
 	}()
@@ -104,9 +105,9 @@ func (kafkaClient) producer(topic string, _ int) eventProducer {
 		for ; goesOn(sent, count); sent++ {
 			headers := []kgo.RecordHeader{{Key: headerName, Value: headerValue}}
 			own.Produce(background, &kgo.Record{Topic: topic, Key: key(sent), Value: value, Headers: headers},
-				func(_ *kgo.Record, err error) { check(err) })
+				func(_ *kgo.Record, err error) { fatal.Check(err) })
 		}
-		check(own.Flush(background))
+		fatal.Check(own.Flush(background))
 		return sent
 	}
 }
@@ -120,11 +121,11 @@ func (kafkaClient) join(ctx context.Context, topic string, _ int, received func(
 }
 
 func pollKafka(ctx context.Context, topic string, received func(int), options ...kgo.Opt) {
-	consumer := must(kgo.NewClient(append(options, kgo.SeedBrokers(*address), promptMetadata, kgo.ConsumeTopics(topic))...))
+	consumer := fatal.Must(kgo.NewClient(append(options, kgo.SeedBrokers(*address), promptMetadata, kgo.ConsumeTopics(topic))...))
 	go func() {
 		defer consumer.Close()
 		for fetches := consumer.PollFetches(ctx); ctx.Err() == nil; fetches = consumer.PollFetches(ctx) {
-			check(fetches.Err())
+			fatal.Check(fetches.Err())
 			// franz-go has decoded the records, as the stubs have.
 			received(fetches.NumRecords())
 		}

@@ -15,7 +15,6 @@ import (
 	"crypto/x509"
 	"flag"
 	"fmt"
-	"log"
 	"os"
 	"slices"
 	"sync"
@@ -27,6 +26,8 @@ import (
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 	"github.com/serialx/hashring"
+
+	"go_load/fatal"
 )
 
 var (
@@ -74,14 +75,14 @@ var background = context.Background()
 type liftbridgeClient struct{ lift.Client }
 
 func (c liftbridgeClient) create(stream string) {
-	check(c.CreateStream(background, stream, stream, lift.ReplicationFactor(int32(*replicas))))
+	fatal.Check(c.CreateStream(background, stream, stream, lift.ReplicationFactor(int32(*replicas))))
 }
 
-func (c liftbridgeClient) delete(stream string) { check(c.DeleteStream(background, stream)) }
+func (c liftbridgeClient) delete(stream string) { fatal.Check(c.DeleteStream(background, stream)) }
 
 // go-liftbridge chooses the server by a hash of the partition and the servers' addresses.
 func (c liftbridgeClient) publishesToLeader(stream string) bool {
-	metadata := must(c.FetchMetadata(background))
+	metadata := fatal.Must(c.FetchMetadata(background))
 	chosen, _ := hashring.New(metadata.Addrs()).GetNode(stream + ":0")
 	return chosen == metadata.GetStream(stream).GetPartition(0).Leader().Addr()
 }
@@ -95,19 +96,19 @@ func ackPolicy() lift.MessageOption {
 }
 
 func (c liftbridgeClient) publish(stream string, value []byte) {
-	must(c.Publish(background, stream, value, ackPolicy()))
+	fatal.Must(c.Publish(background, stream, value, ackPolicy()))
 }
 
 func (c liftbridgeClient) pipeline(stream string, value []byte, acked func()) {
-	handler := func(_ *lift.Ack, err error) { check(err); acked() }
-	check(c.PublishAsync(background, stream, value, handler, ackPolicy()))
+	handler := func(_ *lift.Ack, err error) { fatal.Check(err); acked() }
+	fatal.Check(c.PublishAsync(background, stream, value, handler, ackPolicy()))
 }
 
 func (c liftbridgeClient) replay(stream string, count int) {
 	var done sync.WaitGroup
 	done.Add(count)
-	handler := func(_ *lift.Message, err error) { check(err); done.Done() }
-	check(c.Subscribe(background, stream, handler, lift.StartAtEarliestReceived()))
+	handler := func(_ *lift.Message, err error) { fatal.Check(err); done.Done() }
+	fatal.Check(c.Subscribe(background, stream, handler, lift.StartAtEarliestReceived()))
 	done.Wait()
 }
 
@@ -122,22 +123,22 @@ type jetStreamClient struct {
 }
 
 func (c jetStreamClient) create(stream string) {
-	must(c.CreateStream(background, jetstream.StreamConfig{Name: stream, Replicas: *replicas}))
+	fatal.Must(c.CreateStream(background, jetstream.StreamConfig{Name: stream, Replicas: *replicas}))
 }
 
-func (c jetStreamClient) delete(stream string) { check(c.DeleteStream(background, stream)) }
+func (c jetStreamClient) delete(stream string) { fatal.Check(c.DeleteStream(background, stream)) }
 
 func (c jetStreamClient) publishesToLeader(stream string) bool {
-	return must(c.Stream(background, stream)).CachedInfo().Cluster.Leader == c.Conn().ConnectedServerName()
+	return fatal.Must(c.Stream(background, stream)).CachedInfo().Cluster.Leader == c.Conn().ConnectedServerName()
 }
 
 // In a cluster that has just started, a follower may answer "no responders" for longer than the default two retries.
 func (c jetStreamClient) publish(stream string, value []byte) {
-	must(c.Publish(background, stream, value, jetstream.WithRetryAttempts(20)))
+	fatal.Must(c.Publish(background, stream, value, jetstream.WithRetryAttempts(20)))
 }
 
 func (c jetStreamClient) pipeline(stream string, value []byte, acked func()) {
-	c.pending <- pendingAck{must(c.PublishAsync(stream, value)), acked}
+	c.pending <- pendingAck{fatal.Must(c.PublishAsync(stream, value)), acked}
 }
 
 func (c jetStreamClient) awaitAcks() {
@@ -146,7 +147,7 @@ func (c jetStreamClient) awaitAcks() {
 		case <-each.future.Ok():
 			each.acked()
 		case err := <-each.future.Err():
-			check(err)
+			fatal.Check(err)
 		}
 	}
 }
@@ -154,17 +155,17 @@ func (c jetStreamClient) awaitAcks() {
 func (c jetStreamClient) replay(stream string, count int) {
 	var done sync.WaitGroup
 	done.Add(count)
-	consumer := must(c.OrderedConsumer(background, stream, jetstream.OrderedConsumerConfig{}))
-	defer must(consumer.Consume(func(jetstream.Msg) { done.Done() })).Stop()
+	consumer := fatal.Must(c.OrderedConsumer(background, stream, jetstream.OrderedConsumerConfig{}))
+	defer fatal.Must(consumer.Consume(func(jetstream.Msg) { done.Done() })).Stop()
 	done.Wait()
 }
 
 func connect() client {
 	var config *tls.Config
 	if *secrets != "" {
-		certificate := must(tls.LoadX509KeyPair(*secrets+"/client.pem", *secrets+"/client.key"))
+		certificate := fatal.Must(tls.LoadX509KeyPair(*secrets+"/client.pem", *secrets+"/client.key"))
 		config = &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{certificate}}
-		config.RootCAs.AppendCertsFromPEM(must(os.ReadFile(*secrets + "/ca.pem")))
+		config.RootCAs.AppendCertsFromPEM(fatal.Must(os.ReadFile(*secrets + "/ca.pem")))
 	}
 	switch *system {
 	case "sdk":
@@ -174,14 +175,14 @@ func connect() client {
 	case "kafka":
 		return connectKafka()
 	case "liftbridge":
-		return liftbridgeClient{must(lift.Connect([]string{*address}, lift.TLSConfig(config), lift.AckWaitTime(time.Minute)))}
+		return liftbridgeClient{fatal.Must(lift.Connect([]string{*address}, lift.TLSConfig(config), lift.AckWaitTime(time.Minute)))}
 	}
 	var options []nats.Option
 	if config != nil {
 		options = append(options, nats.Secure(config))
 	}
-	connection := must(nats.Connect(*address, options...))
-	c := jetStreamClient{must(jetstream.New(connection, jetstream.WithPublishAsyncMaxPending(2**window))), make(chan pendingAck, *window)}
+	connection := fatal.Must(nats.Connect(*address, options...))
+	c := jetStreamClient{fatal.Must(jetstream.New(connection, jetstream.WithPublishAsyncMaxPending(2**window))), make(chan pendingAck, *window)}
 	go c.awaitAcks()
 	return c
 }
@@ -334,15 +335,4 @@ func measure() {
 			connected[0].delete(name)
 		}
 	}
-}
-
-func check(err error) {
-	if err != nil {
-		log.Fatal(err)
-	}
-}
-
-func must[T any](result T, err error) T {
-	check(err)
-	return result
 }

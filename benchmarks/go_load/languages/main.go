@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
-	"log"
 	"os"
 	"sync"
 	"sync/atomic"
@@ -14,6 +13,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"go_load/fatal"
 	liftbridge "liftbridge.invalid/sdk"
 )
 
@@ -49,7 +49,7 @@ func (t *turn) prepare() {
 
 func cpuTime() time.Duration {
 	var usage syscall.Rusage
-	check(syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
+	fatal.Check(syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
 	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
 }
 
@@ -76,7 +76,7 @@ func (t *turn) pipeline(send func(key, value []byte), flush func(context.Context
 		for number := t.done; number < end; number++ {
 			send(t.keys[number%len(t.keys)], t.values[number%len(t.values)])
 		}
-		check(flush(background))
+		fatal.Check(flush(background))
 		t.add(end - t.done)
 	}
 }
@@ -92,7 +92,7 @@ func (t *turn) call(send func(key, value []byte, result chan<- error)) {
 				result := make(chan error, 1)
 				for number := int(taken.Add(1)); number <= end; number = int(taken.Add(1)) {
 					send(t.keys[number%len(t.keys)], t.values[number%len(t.values)], result)
-					check(<-result)
+					fatal.Check(<-result)
 				}
 			})
 		}
@@ -102,23 +102,23 @@ func (t *turn) call(send func(key, value []byte, result chan<- error)) {
 }
 
 func runLiftbridge(address, action string, t *turn) {
-	client := must(liftbridge.NewClient(liftbridge.Config{Addresses: []string{address}}))
+	client := fatal.Must(liftbridge.NewClient(liftbridge.Config{Addresses: []string{address}}))
 	defer client.Close()
 	switch action {
 	case "pipelined":
-		producer := must(client.NewProducer(liftbridge.ProducerConfig{Stream: t.stream}))
+		producer := fatal.Must(client.NewProducer(liftbridge.ProducerConfig{Stream: t.stream}))
 		t.pipeline(func(key, value []byte) {
-			check(producer.Produce(background, liftbridge.Message{Key: key, Value: value}, nil))
+			fatal.Check(producer.Produce(background, liftbridge.Message{Key: key, Value: value}, nil))
 		}, producer.Flush)
 	case "callers":
-		producer := must(client.NewProducer(liftbridge.ProducerConfig{Stream: t.stream}))
+		producer := fatal.Must(client.NewProducer(liftbridge.ProducerConfig{Stream: t.stream}))
 		t.call(func(key, value []byte, result chan<- error) {
 			acked := func(_ liftbridge.Ack, err error) { result <- err }
-			check(producer.Produce(background, liftbridge.Message{Key: key, Value: value}, acked))
+			fatal.Check(producer.Produce(background, liftbridge.Message{Key: key, Value: value}, acked))
 		})
 	case "group":
 		member := liftbridge.Member{Group: t.group, Streams: []string{t.stream}}
-		check(client.Consume(t.reading, member, func(batch liftbridge.Batch) error {
+		fatal.Check(client.Consume(t.reading, member, func(batch liftbridge.Batch) error {
 			whole := 0
 			for i := range batch.Records {
 				whole += t.whole(batch.Records[i].Value)
@@ -127,7 +127,7 @@ func runLiftbridge(address, action string, t *turn) {
 			return nil
 		}))
 	case "worker":
-		check(client.Work(t.reading, liftbridge.Worker{Group: t.group, Stream: t.stream}, func(job liftbridge.Job) error {
+		fatal.Check(client.Work(t.reading, liftbridge.Worker{Group: t.group, Stream: t.stream}, func(job liftbridge.Job) error {
 			t.add(t.whole(job.Value))
 			return nil
 		}))
@@ -141,14 +141,14 @@ func runKafka(address, action string, t *turn) {
 		"worker":  {kgo.ConsumeTopics(t.stream), kgo.ShareGroup(t.group)},
 	}
 	// By default, franz-go compresses, and waits five seconds before it asks again for a topic that was not ready.
-	client := must(kgo.NewClient(append(options[action], kgo.SeedBrokers(address), kgo.DefaultProduceTopic(t.stream),
+	client := fatal.Must(kgo.NewClient(append(options[action], kgo.SeedBrokers(address), kgo.DefaultProduceTopic(t.stream),
 		kgo.ProducerBatchCompression(kgo.NoCompression()), kgo.MetadataMinAge(100*time.Millisecond),
 		kgo.UnknownTopicRetries(-1), kgo.FetchMaxWait(100*time.Millisecond))...))
 	defer client.Close()
 	switch action {
 	case "pipelined":
 		t.pipeline(func(key, value []byte) {
-			client.Produce(background, &kgo.Record{Key: key, Value: value}, func(_ *kgo.Record, err error) { check(err) })
+			client.Produce(background, &kgo.Record{Key: key, Value: value}, func(_ *kgo.Record, err error) { fatal.Check(err) })
 		}, client.Flush)
 	case "callers":
 		t.call(func(key, value []byte, result chan<- error) {
@@ -157,7 +157,7 @@ func runKafka(address, action string, t *turn) {
 	default:
 		for t.reading.Err() == nil {
 			fetches, whole := client.PollFetches(background), 0
-			check(fetches.Err())
+			fatal.Check(fetches.Err())
 			fetches.EachRecord(func(record *kgo.Record) {
 				whole += t.whole(record.Value)
 				if action == "worker" {
@@ -181,15 +181,4 @@ func main() {
 		run(os.Args[2], action, &t)
 		fmt.Println(t.response)
 	}
-}
-
-func check(err error) {
-	if err != nil {
-		log.Fatal(err)
-	}
-}
-
-func must[T any](result T, err error) T {
-	check(err)
-	return result
 }
