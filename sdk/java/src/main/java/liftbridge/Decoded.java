@@ -13,12 +13,16 @@ import java.util.List;
 import liftbridge.proto.APIGrpc;
 import liftbridge.proto.ConsumeRequest;
 import liftbridge.proto.ConsumeResponse;
+import liftbridge.proto.Job;
+import liftbridge.proto.QueueGrpc;
 import liftbridge.proto.Record;
 import liftbridge.proto.RecordBatch;
 import liftbridge.proto.SubscribeRequest;
+import liftbridge.proto.WorkRequest;
+import liftbridge.proto.WorkResponse;
 
 /**
- * A response whose records are decoded directly into messages.
+ * A response whose records or jobs are decoded directly into messages.
  *
  * <p>Allocation is most of a reader's cost, and the generated classes need more than twice as much.
  * Each message gets arrays of its own, so a program that keeps one does not keep its response.
@@ -29,6 +33,10 @@ record Decoded<H>(H header, List<StoredMessage> messages) {
   private static final int BYTES = WireFormat.WIRETYPE_LENGTH_DELIMITED;
   private static final int RECORD =
       RecordBatch.RECORDS_FIELD_NUMBER << 3 | BYTES; // also in Consume
+  // A job has the fields of a record, and also its stream and partition.
+  private static final int JOB = WorkResponse.JOBS_FIELD_NUMBER << 3 | BYTES;
+  private static final int STREAM = Job.STREAM_FIELD_NUMBER << 3 | BYTES;
+  private static final int PARTITION = Job.PARTITION_FIELD_NUMBER << 3;
   private static final int OFFSET = Record.OFFSET_FIELD_NUMBER << 3;
   private static final int TIMESTAMP = Record.TIMESTAMP_FIELD_NUMBER << 3;
   private static final int KEY = Record.KEY_FIELD_NUMBER << 3 | BYTES;
@@ -41,10 +49,10 @@ record Decoded<H>(H header, List<StoredMessage> messages) {
           APIGrpc.getConsumeMethod(),
           (data, size) -> {
             var header = ConsumeResponse.newBuilder();
-            int count = readHeader(data, size, header);
+            int count = readHeader(data, size, RECORD, header);
             return new Decoded<>(
                 header.build(),
-                readRecords(data, size, count, header.getStream(), header.getPartition()));
+                readRecords(data, size, RECORD, count, header.getStream(), header.getPartition()));
           });
 
   static MethodDescriptor<SubscribeRequest, Decoded<RecordBatch>> subscribe(
@@ -53,8 +61,20 @@ record Decoded<H>(H header, List<StoredMessage> messages) {
         APIGrpc.getSubscribeBatchesMethod(),
         (data, size) -> {
           var header = RecordBatch.newBuilder();
-          int count = readHeader(data, size, header);
-          return new Decoded<>(header.build(), readRecords(data, size, count, stream, partition));
+          int count = readHeader(data, size, RECORD, header);
+          return new Decoded<>(
+              header.build(), readRecords(data, size, RECORD, count, stream, partition));
+        });
+  }
+
+  static MethodDescriptor<WorkRequest, Decoded<WorkResponse>> work(String stream, int partition) {
+    return decoding(
+        QueueGrpc.getWorkMethod(),
+        (data, size) -> {
+          var header = WorkResponse.newBuilder();
+          int count = readHeader(data, size, JOB, header);
+          return new Decoded<>(
+              header.build(), readRecords(data, size, JOB, count, stream, partition));
         });
   }
 
@@ -97,14 +117,15 @@ record Decoded<H>(H header, List<StoredMessage> messages) {
   }
 
   /** Merges all fields but the records into the header, and returns the number of records. */
-  private static int readHeader(byte[] data, int size, com.google.protobuf.Message.Builder header)
+  private static int readHeader(
+      byte[] data, int size, int recordTag, com.google.protobuf.Message.Builder header)
       throws IOException {
     var input = CodedInputStream.newInstance(data, 0, size);
     int count = 0;
     for (int start = 0; start < size; start = input.getTotalBytesRead()) {
       int tag = input.readTag();
       input.skipField(tag);
-      if (tag == RECORD) {
+      if (tag == recordTag) {
         count++;
       } else {
         header.mergeFrom(data, start, input.getTotalBytesRead() - start);
@@ -114,11 +135,12 @@ record Decoded<H>(H header, List<StoredMessage> messages) {
   }
 
   private static List<StoredMessage> readRecords(
-      byte[] data, int size, int count, String stream, int partition) throws IOException {
+      byte[] data, int size, int recordTag, int count, String stream, int partition)
+      throws IOException {
     var reader = new RecordReader(data, size);
     var messages = new StoredMessage[count];
     for (int index = 0; index < count; index++) {
-      messages[index] = reader.next(stream, partition);
+      messages[index] = reader.next(recordTag, stream, partition);
     }
     return List.of(messages);
   }
@@ -136,8 +158,8 @@ record Decoded<H>(H header, List<StoredMessage> messages) {
       input = CodedInputStream.newInstance(data, 0, size);
     }
 
-    StoredMessage next(String stream, int partition) throws IOException {
-      for (int tag; (tag = input.readTag()) != RECORD; ) {
+    StoredMessage next(int recordTag, String stream, int partition) throws IOException {
+      for (int tag; (tag = input.readTag()) != recordTag; ) {
         input.skipField(tag);
       }
       int outer = input.pushLimit(input.readRawVarint32());
@@ -155,6 +177,7 @@ record Decoded<H>(H header, List<StoredMessage> messages) {
           case TIMESTAMP -> timestamp = input.readInt64();
           case KEY -> key = input.readByteArray();
           case VALUE -> value = input.readByteArray();
+          case STREAM, PARTITION -> input.skipField(tag);
           default -> {
             input.skipField(tag);
             int length = input.getTotalBytesRead() - field;

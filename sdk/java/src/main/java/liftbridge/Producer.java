@@ -1,8 +1,8 @@
 package liftbridge;
 
-import com.google.protobuf.CodedOutputStream;
 import io.grpc.CallOptions;
 import io.grpc.Metadata;
+import java.io.InputStream;
 import java.lang.System.Logger.Level;
 import java.security.SecureRandom;
 import java.time.Duration;
@@ -14,9 +14,7 @@ import java.util.List;
 import java.util.NavigableMap;
 import java.util.TreeMap;
 import java.util.concurrent.CompletableFuture;
-import liftbridge.proto.APIGrpc;
 import liftbridge.proto.AckPolicy;
-import liftbridge.proto.BatchMessage;
 import liftbridge.proto.PublishAsyncError;
 import liftbridge.proto.PublishBatchRequest;
 import liftbridge.proto.PublishBatchResponse;
@@ -42,8 +40,25 @@ public final class Producer extends Task {
   private static final int MESSAGE_OVERHEAD = 200; // bytes of heap, even for an empty message
   private static final int RESEND_BYTES = 64 << 10; // what a slow link delivers in time
 
-  private record Pending(
-      BatchMessage message, int size, long number, long deadline, CompletableFuture<Ack> result) {}
+  /** An accepted message. Only the producer's thread settles it. */
+  private static final class Pending {
+    final byte[] encoded;
+    final long number;
+    final long deadline;
+    final CompletableFuture<Ack> result; // null for a message of enqueue
+    boolean settled;
+
+    Pending(byte[] encoded, long number, long deadline, CompletableFuture<Ack> result) {
+      this.encoded = encoded;
+      this.number = number;
+      this.deadline = deadline;
+      this.result = result;
+    }
+
+    int size() {
+      return encoded.length;
+    }
+  }
 
   /** Messages with consecutive numbers. */
   private record Batch(List<Pending> messages, long firstSentNanos) {
@@ -52,7 +67,7 @@ public final class Producer extends Task {
     }
 
     long size() {
-      return messages.stream().mapToLong(Pending::size).sum();
+      return sizeOf(messages);
     }
 
     Batch slice(int from, int to) {
@@ -72,6 +87,7 @@ public final class Producer extends Task {
   private final Object lock = new Object();
   private final Deque<Pending> queue = new ArrayDeque<>();
   private long queuedBytes;
+  private long batchBytes = MAX_BATCH_BYTES;
   private long usedBytes;
   private long nextNumber;
   private long settledBelow; // each message with a lower number has its result
@@ -82,12 +98,11 @@ public final class Producer extends Task {
   // Only the producer's thread uses these.
   private final NavigableMap<Long, Batch> unanswered = new TreeMap<>();
   private final Backoff backoff;
-  private Call<PublishBatchRequest, PublishBatchResponse> call;
+  private Call<InputStream, PublishBatchResponse> call;
   private long sentUpTo; // the number of the last batch that was sent in this call
   private long resentUpTo = -1; // the unanswered batches up to this number have been resent
   private int owed; // responses in this call, also to batches that have timed out
   private long largestSent; // the size of the largest batch in this call
-  private long batchBytes = MAX_BATCH_BYTES;
   private int silences; // calls that have fallen silent since the last response
   private long releasedBytes;
   private LiftbridgeException lastError;
@@ -183,22 +198,19 @@ public final class Producer extends Task {
    * {@link #close} throws it.
    */
   public void enqueue(Message message) throws InterruptedException {
-    var result = new CompletableFuture<Ack>();
-    result.exceptionally(this::remember);
-    accept(message, result);
+    accept(message, null);
   }
 
-  private Ack remember(Throwable error) {
+  private void remember(LiftbridgeException error) {
     if (error != lastLogged) {
       lastLogged = error;
       Client.LOG.log(Level.ERROR, name + ": messages failed with " + error.getMessage());
     }
     synchronized (lock) {
       if (unobserved++ == 0) {
-        firstUnobserved = (LiftbridgeException) error;
+        firstUnobserved = error;
       }
     }
-    return null;
   }
 
   @Override
@@ -213,10 +225,8 @@ public final class Producer extends Task {
   }
 
   private void accept(Message message, CompletableFuture<Ack> result) throws InterruptedException {
-    BatchMessage encoded = client.hooks.inject(message).encoded;
-    int size =
-        CodedOutputStream.computeMessageSize(PublishBatchRequest.MESSAGES_FIELD_NUMBER, encoded);
-    long cost = (long) size + MESSAGE_OVERHEAD;
+    byte[] encoded = client.hooks.inject(message).encoded;
+    long cost = (long) encoded.length + MESSAGE_OVERHEAD;
     synchronized (lock) {
       // The producer's own thread cannot wait, because only it makes room.
       while (usedBytes > 0
@@ -229,11 +239,19 @@ public final class Producer extends Task {
       if (stopping || ended) {
         throw new IllegalStateException("the producer is closed");
       }
-      queue.add(new Pending(encoded, size, nextNumber++, Signal.now() + timeoutMs, result));
-      queuedBytes += size;
+      boolean wasFull = hasFullBatch();
+      queue.add(new Pending(encoded, nextNumber++, Signal.now() + timeoutMs, result));
+      queuedBytes += encoded.length;
       usedBytes += cost;
+      if (queue.size() > 1 && wasFull == hasFullBatch()) {
+        return; // this message changes nothing about what the earlier ones are waiting for
+      }
     }
     signal.raise();
+  }
+
+  private boolean hasFullBatch() {
+    return queuedBytes >= batchBytes || queue.size() >= MAX_BATCH_MESSAGES;
   }
 
   /**
@@ -310,7 +328,7 @@ public final class Producer extends Task {
       call =
           new Call<>(
               client.servers,
-              APIGrpc.getPublishBatchesMethod(),
+              EncodedRequest.PUBLISH_BATCHES,
               options,
               metadata,
               Integer.MAX_VALUE,
@@ -344,8 +362,12 @@ public final class Producer extends Task {
                   resent == null
                       ? 0
                       : 1 + (int) ((System.nanoTime() - batch.firstSentNanos) / 1_000_000));
-      batch.messages.forEach(pending -> request.addMessages(pending.message));
-      call.send(request.build());
+      var parts = new byte[1 + batch.messages.size()][];
+      parts[0] = request.build().toByteArray();
+      for (int index = 1; index < parts.length; index++) {
+        parts[index] = batch.messages.get(index - 1).encoded;
+      }
+      call.send(new EncodedRequest(parts));
       owed++;
       largestSent = Math.max(largestSent, batch.size());
     }
@@ -354,9 +376,8 @@ public final class Producer extends Task {
   /** Takes a batch from the queue, or returns null if it is better to gather more messages. */
   private Batch nextBatch() {
     synchronized (lock) {
-      boolean full = queuedBytes >= batchBytes || queue.size() >= MAX_BATCH_MESSAGES;
       if (queue.isEmpty()
-          || (!full && unanswered.size() >= MAX_SMALL_BATCHES)
+          || (!hasFullBatch() && unanswered.size() >= MAX_SMALL_BATCHES)
           || (!unanswered.isEmpty() && queue.peek().number - unanswered.firstKey() > MAX_UNACKED)) {
         return null;
       }
@@ -432,20 +453,20 @@ public final class Producer extends Task {
     if (response.hasError()) {
       refused = refusalOf(batch, response.getError());
       for (Pending pending : batch.messages) {
-        pending.result.completeExceptionally(refused);
+        fail(pending, refused);
       }
     }
     for (var refusal : response.getRefusalsList()) {
       refused = refusalOf(batch, refusal.getError());
       for (int index : refusal.getIndexesList()) {
-        batch.messages.get(index).result.completeExceptionally(refused);
+        fail(batch.messages.get(index), refused);
       }
     }
     report(batch, refused);
     for (int index = 0; index < batch.messages.size(); index++) {
-      var result = batch.messages.get(index).result;
-      if (!result.isDone()) {
-        result.complete(new Ack(response.getPartitions(index), response.getOffsets(index)));
+      Pending pending = batch.messages.get(index);
+      if (pending.result != null && !pending.settled) {
+        pending.result.complete(new Ack(response.getPartitions(index), response.getOffsets(index)));
       }
     }
     unanswered.remove(batch.number());
@@ -479,7 +500,9 @@ public final class Producer extends Task {
       fail(batch.messages, error);
       return;
     }
-    batchBytes = Math.min(batchBytes, batch.size() / 2);
+    synchronized (lock) {
+      batchBytes = Math.min(batchBytes, batch.size() / 2);
+    }
     for (Batch half : List.of(batch.slice(0, count / 2), batch.slice(count / 2, count))) {
       unanswered.put(half.number(), half);
     }
@@ -496,8 +519,8 @@ public final class Producer extends Task {
         // indexes.
         oldest.stream()
             .takeWhile(pending -> pending.deadline <= now)
-            .filter(pending -> !pending.result.isDone())
-            .forEach(pending -> pending.result.completeExceptionally(timedOut()));
+            .filter(pending -> !pending.settled)
+            .forEach(pending -> fail(pending, timedOut()));
         break;
       }
       report(unanswered.pollFirstEntry().getValue(), timedOut());
@@ -535,11 +558,28 @@ public final class Producer extends Task {
   }
 
   private void fail(List<Pending> messages, LiftbridgeException error) {
-    messages.forEach(pending -> pending.result.completeExceptionally(error));
+    messages.forEach(pending -> fail(pending, error));
     release(messages);
   }
 
+  private void fail(Pending pending, LiftbridgeException error) {
+    if (pending.result != null) {
+      pending.result.completeExceptionally(error);
+    } else if (!pending.settled) {
+      remember(error);
+    }
+    pending.settled = true;
+  }
+
   private void release(List<Pending> messages) {
-    messages.forEach(pending -> releasedBytes += pending.size() + MESSAGE_OVERHEAD);
+    releasedBytes += sizeOf(messages) + (long) MESSAGE_OVERHEAD * messages.size();
+  }
+
+  private static long sizeOf(List<Pending> messages) {
+    long size = 0;
+    for (Pending pending : messages) {
+      size += pending.size();
+    }
+    return size;
   }
 }

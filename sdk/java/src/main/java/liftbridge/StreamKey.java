@@ -71,7 +71,7 @@ public final class StreamKey {
       throw new IllegalArgumentException("an append must have 1 to 1000 messages");
     }
     for (Message message : messages) {
-      var fields = client.hooks.inject(message).encoded;
+      var fields = client.hooks.inject(message).fields();
       if (!fields.getKey().isEmpty() && !fields.getKey().equals(key)) {
         throw new IllegalArgumentException("a message has another key than the append; omit it");
       }

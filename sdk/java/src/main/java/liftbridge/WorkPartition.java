@@ -4,10 +4,9 @@ import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.HashMap;
 import java.util.HashSet;
+import java.util.List;
 import java.util.Map;
 import liftbridge.proto.Open;
-import liftbridge.proto.QueueGrpc;
-import liftbridge.proto.Record;
 import liftbridge.proto.WorkRequest;
 import liftbridge.proto.WorkResponse;
 
@@ -24,6 +23,9 @@ final class WorkPartition {
   private static final long SILENCE_MS =
       6_000; // leaves time to reclaim the jobs within the lease of 10 s
   private static final long BUSY_MS = 1_000;
+
+  /** The result of each job that has succeeded. */
+  static final WorkRequest DONE = WorkRequest.getDefaultInstance();
 
   /** A job that the worker holds. */
   static final class Held {
@@ -46,7 +48,7 @@ final class WorkPartition {
   private final Deque<Held> reserve = new ArrayDeque<>();
   private final Map<Long, Held> working = new HashMap<>();
   private final WorkRequest.Builder next = WorkRequest.newBuilder();
-  private Call<WorkRequest, WorkResponse> call;
+  private Call<WorkRequest, Decoded<WorkResponse>> call;
   private boolean unhurried;
   private boolean dirty;
   private boolean leaving;
@@ -85,8 +87,8 @@ final class WorkPartition {
     if (call != null) {
       call.watch(call.answered() ? SILENCE_MS : Call.SILENCE_MS);
       LiftbridgeException end = call.end();
-      for (WorkResponse response; (response = call.poll()) != null; ) {
-        receive(response);
+      for (Decoded<WorkResponse> response; (response = call.poll()) != null; ) {
+        receive(response.header(), response.messages());
       }
       if (end != null) {
         call = null;
@@ -105,7 +107,11 @@ final class WorkPartition {
   }
 
   private void connect() {
-    call = new Call<>(worker.client.servers, QueueGrpc.getWorkMethod(), worker.signal);
+    call =
+        new Call<>(
+            worker.client.servers,
+            Decoded.work(open.getStream(), open.getPartition()),
+            worker.signal);
     originNanos = System.nanoTime();
     sequence = 1;
     received = reserveMicros = roundTripMicros = credit = 0;
@@ -122,7 +128,7 @@ final class WorkPartition {
     call.send(WorkRequest.newBuilder().setSequence(sequence).setOpen(open).build());
   }
 
-  private void receive(WorkResponse response) {
+  private void receive(WorkResponse response, List<StoredMessage> jobs) {
     backoff.reset();
     if (response.getLostCount() > 0) {
       var lost = new HashSet<>(response.getLostList());
@@ -145,24 +151,12 @@ final class WorkPartition {
     if (response.getConfirmed() > 0) {
       working.values().removeIf(running -> running.sequence <= response.getConfirmed());
     }
-    for (int index = 0; index < response.getJobsCount(); index++) {
-      var job = response.getJobs(index);
-      var details = Record.newBuilder().setSubject(job.getSubject());
-      if (job.getHeadersCount() > 0) {
-        details.putAllHeaders(job.getHeadersMap());
-      }
-      var message =
-          new StoredMessage(
-              open.getStream(),
-              open.getPartition(),
-              job.getOffset(),
-              job.getTimestamp(),
-              job.getKey().toByteArray(),
-              job.getValue().toByteArray(),
-              details.build());
-      boolean suspect = response.getDeliveriesCount() > 0;
+    boolean suspect = response.getDeliveriesCount() > 0;
+    for (int index = 0; index < jobs.size(); index++) {
       int delivery = suspect ? response.getDeliveries(index) : 1;
-      reserve.add(new Held(this, new Job(message, delivery), suspect));
+      reserve.add(new Held(this, new Job(jobs.get(index), delivery), suspect));
+    }
+    if (!jobs.isEmpty()) {
       busyUntil = Signal.now() + BUSY_MS;
     }
   }
@@ -180,7 +174,11 @@ final class WorkPartition {
   private void report(Held running) {
     running.sequence =
         sequence + 1; // the next request has at least this sequence, and no earlier one has
-    request().mergeFrom(running.result);
+    if (running.result == DONE) {
+      request().addDone(running.job.message().offset());
+    } else {
+      request().mergeFrom(running.result);
+    }
   }
 
   /** Sends what has been gathered as one request. */

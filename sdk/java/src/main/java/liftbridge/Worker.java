@@ -245,7 +245,9 @@ public final class Worker extends Task {
   /** Starts a job of the next partition that has one, or returns null. */
   private Held startJob() {
     for (int tried = 0; tried < partitions.size() && !stopping; tried++) {
-      nextPartition = (nextPartition + 1) % partitions.size();
+      if (tried > 0 || !batching) { // the jobs of one partition can share a request
+        nextPartition = (nextPartition + 1) % partitions.size();
+      }
       WorkPartition partition = partitions.get(nextPartition);
       if (partition.canStart()) {
         Held running = partition.start();
@@ -307,22 +309,22 @@ public final class Worker extends Task {
 
   private WorkRequest runJob(Job job) {
     StoredMessage message = job.message();
-    var result = WorkRequest.newBuilder();
+    WorkRequest result = WorkPartition.DONE;
     try {
       client.hooks.handle(message, 1, () -> handler.handle(job));
-      result.addDone(message.offset());
     } catch (RejectException rejection) {
-      result.addReject(failure(message, String.valueOf(rejection.getMessage())));
+      var failure = failure(message, String.valueOf(rejection.getMessage()));
+      result = WorkRequest.newBuilder().addReject(failure).build();
     } catch (
         Throwable error) { // an Error too, because the job would otherwise be kept alive forever
       Client.LOG.log(
           Level.WARNING,
           name + ": job " + message.partition() + "/" + message.offset() + " has failed",
           error);
-      result.addRetry(failure(message, error.toString()));
+      result = WorkRequest.newBuilder().addRetry(failure(message, error.toString())).build();
     }
     Thread.interrupted(); // a flag that the handler has left must not fail the next job
-    return result.build();
+    return result;
   }
 
   private static Failure failure(StoredMessage message, String reason) {

@@ -1,18 +1,48 @@
 package liftbridge;
 
+import static org.junit.jupiter.api.Assertions.assertArrayEquals;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import io.grpc.Metadata;
 import io.grpc.Status;
+import java.io.ByteArrayOutputStream;
+import java.io.IOException;
+import java.util.Random;
 import java.util.stream.IntStream;
+import liftbridge.proto.BatchMessage;
+import liftbridge.proto.PublishBatchRequest;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
+import org.junit.jupiter.params.provider.ValueSource;
 
 /** The decisions that need no call. */
 class RulesTest {
+  @ParameterizedTest
+  @ValueSource(ints = {0, 1, 122, 123, 127, 128, 16_383, 16_384, 1 << 21})
+  void messageIsEncodedAsTheGeneratedCodeDoesIt(int size) throws IOException {
+    byte[] value = new byte[size];
+    new Random(size).nextBytes(value);
+    var plain = BatchMessage.newBuilder().setValue(Message.bytes(value));
+    var keyed = plain.clone().setKey(Message.bytes("k"));
+    var headed = keyed.clone().putHeaders("h", Message.bytes("new"));
+    var expected = PublishBatchRequest.newBuilder();
+    expected.addMessages(plain).addMessages(keyed).addMessages(headed);
+    var message = Message.of(new byte[] {'k'}, value);
+    var replaced = message.withHeader("h", "old").withHeader("h", "new");
+    byte[][] parts = {Message.of(value).encoded, {}, message.encoded, replaced.encoded};
+    var request = new EncodedRequest(parts);
+    assertEquals(expected.build().getSerializedSize(), request.available());
+    var sent = new ByteArrayOutputStream();
+    sent.write(request.readNBytes(3));
+    request.drainTo(sent);
+    assertEquals(-1, request.read());
+    assertArrayEquals(expected.build().toByteArray(), sent.toByteArray());
+    assertArrayEquals(value, message.value());
+  }
+
   @ParameterizedTest
   @CsvSource({
     "FAILED_PRECONDITION, NOT_LEADER, NOT_LEADER, WAIT",
