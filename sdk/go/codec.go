@@ -283,6 +283,35 @@ func (d *delivery) decode(b []byte) error {
 	return nil
 }
 
+// decodeWork returns a WorkResponse without its jobs, and those as records, which have the same field numbers.
+func decodeWork(b []byte) (*pb.WorkResponse, []Record, error) {
+	var others []byte
+	var jobs []Record
+	var headers Headers
+	var f field
+	for len(b) > 0 {
+		n := f.next(b)
+		if n < 0 {
+			return nil, nil, errMalformed
+		} else if f.tag != 1<<3|bytesField {
+			others = append(others, b[:n]...)
+		} else {
+			if jobs == nil {
+				jobs = make([]Record, 0, min(len(b)/n, maxCredit))
+			}
+			if jobs = append(jobs, Record{}); !jobs[len(jobs)-1].decode(f.content, &headers, len(b)/n) {
+				return nil, nil, errMalformed
+			}
+		}
+		b = b[n:]
+	}
+	response := new(pb.WorkResponse)
+	if proto.Unmarshal(others, response) != nil {
+		return nil, nil, errMalformed
+	}
+	return response, jobs, nil
+}
+
 // decode takes its headers from the free end of a shared slice. If that is full, it allocates one for the estimated
 // number of remaining records.
 func (r *Record) decode(b []byte, free *Headers, remaining int) bool {

@@ -169,6 +169,27 @@ func TestDecodingDoesNotAllocateForEachRecord(t *testing.T) {
 	}
 }
 
+func TestJobsAreDecodedAsTheGeneratedCodeDoesIt(t *testing.T) {
+	for seed := range uint64(50) {
+		g := seeded(seed)
+		sent := &pb.WorkResponse{Received: g.Uint64(), Lost: []int64{g.integer()}, Deliveries: []uint32{2}}
+		for _, r := range g.records() {
+			sent.Jobs = append(sent.Jobs, &pb.Job{Offset: r.Offset, Key: r.Key, Value: r.Value, Timestamp: r.Timestamp,
+				Stream: "s", Partition: 3, Subject: r.Subject, ReplySubject: r.ReplySubject, Headers: r.Headers})
+		}
+		encoded := must(proto.Marshal(sent))
+		got, jobs, err := decodeWork(encoded)
+		must(0, err)
+		for _, r := range jobs {
+			got.Jobs = append(got.Jobs, &pb.Job{Offset: r.Offset, Key: r.Key, Value: r.Value, Timestamp: r.timestamp,
+				Stream: "s", Partition: 3, Subject: r.Subject, ReplySubject: r.ReplySubject, Headers: asMap(r.Headers)})
+		}
+		equal(t, proto.Equal(got, sent), "true")
+		_, _, err = decodeWork(encoded[:len(encoded)-1])
+		equal(t, err == errMalformed, "true")
+	}
+}
+
 func FuzzDecode(f *testing.F) {
 	f.Add(events(2))
 	f.Add(must(proto.Marshal(&pb.ConsumeResponse{Id: 300, Kind: pb.ConsumeResponse_GAP, Stream: "s", Partition: 1, GapFirst: 1, GapNext: 2})))

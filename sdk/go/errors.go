@@ -90,6 +90,14 @@ func checkDuration(field string, duration time.Duration) error {
 	return nil
 }
 
+// milliseconds rounds up, so that nothing happens earlier than the program has asked for.
+func milliseconds(duration time.Duration) int64 {
+	if duration%time.Millisecond > 0 {
+		return duration.Milliseconds() + 1
+	}
+	return duration.Milliseconds()
+}
+
 // inDoubt returns a copy of err which says that the message may be stored.
 func inDoubt(err error) error {
 	failure := asError(err)

@@ -211,3 +211,22 @@ func TestHungJobIsReportedAndItsContextEndsWhenItIsLost(t *testing.T) {
 		}))
 	})
 }
+
+func TestDelayIsRoundedUp(t *testing.T) {
+	for delay, header := range map[time.Duration]string{-1: "0ms", 0: "0ms", 1: "1ms", 1_400_000: "2ms", time.Second: "1000ms"} {
+		equal(t, string(Delay(delay).Value), header)
+	}
+}
+
+func TestJobDurationIgnoresOnePauseAndFollowsSlowJobs(t *testing.T) {
+	var duration jobDuration
+	for range 50_000 {
+		duration.add(time.Microsecond)
+	}
+	duration.add(10 * time.Millisecond)
+	equal(t, duration.average() < 2*time.Microsecond, "true")
+	for range 10 {
+		duration.add(time.Second)
+	}
+	equal(t, duration.average() > 500*time.Millisecond, "true")
+}

@@ -28,6 +28,9 @@ const (
 	AnyOffset = -2 // there is no condition
 )
 
+// AppendTimeout is the longest time for which Append retries.
+const AppendTimeout = time.Minute
+
 // maxTransit is the longest that an append is assumed to need on its way to the leader.
 const maxTransit = 30 * time.Second
 
@@ -65,7 +68,7 @@ func (c *Client) takeAppender() (taken appender) {
 // Append stores 1 to 1,000 events of one key at consecutive offsets, or none of them, and returns the ack of the last.
 // It fails with a *ConflictError unless the key's newest message has the offset after; see also NoOffset and AnyOffset.
 //
-// Append retries until ctx ends, but at most for DefaultDeliveryTimeout, and never stores the events twice. If it fails,
+// Append retries until ctx ends, but at most for AppendTimeout, and never stores the events twice. If it fails,
 // they may be stored only if the error matches ReasonOutcomeUnknown.
 func (c *Client) Append(ctx context.Context, stream string, key []byte, after int64, events ...Event) (Ack, error) {
 	request := &pb.AppendRequest{Stream: stream, Key: key}
@@ -100,7 +103,7 @@ func (c *Client) Append(ctx context.Context, stream string, key []byte, after in
 }
 
 func (c *Client) sendAppend(ctx context.Context, request *pb.AppendRequest) (*pb.PublishResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, DefaultDeliveryTimeout)
+	ctx, cancel := context.WithTimeout(ctx, AppendTimeout)
 	defer cancel()
 	var trailer metadata.MD
 	var firstSent time.Time // of the attempts that may have stored the events

@@ -69,7 +69,7 @@ type Member struct {
 // the same and returns that error. If one of them panics, it does the same before the panic continues.
 func (c *Client) Consume(ctx context.Context, m Member, handle func(Batch) error) error {
 	open := &pb.ConsumeOpen{GroupId: m.Group, ConsumerId: cmp.Or(m.ID, rand.Text()), Streams: m.Streams,
-		TimeoutMs: uint32(min(m.Timeout.Milliseconds(), math.MaxUint32)), Concurrency: uint32(m.Concurrency)}
+		TimeoutMs: uint32(min(milliseconds(m.Timeout), math.MaxUint32)), Concurrency: uint32(m.Concurrency)}
 	if m.Start != Earliest() {
 		open.Start = &pb.GroupStart{Position: m.Start.kind(), Offset: m.Start.offset, Timestamp: m.Start.timestamp}
 	}

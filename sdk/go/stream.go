@@ -89,7 +89,7 @@ func (config StreamConfig) request() (*pb.CreateStreamRequest, error) {
 			if err := checkDuration("StreamConfig."+name, duration); err != nil {
 				return nil, err
 			}
-			number = duration.Milliseconds()
+			number = milliseconds(duration)
 		}
 		if target.Kind() == reflect.Bool {
 			target.SetBool(number > 0)

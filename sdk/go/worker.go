@@ -39,6 +39,8 @@ const (
 	// A request would cost much of the time of a job below shortJob, so such jobs share one for batchFor.
 	shortJob = 500 * time.Microsecond
 	batchFor = 2 * time.Millisecond
+	// The credit covers a delay of slack, such as a garbage collection, which therefore says little about the jobs.
+	slack = 25 * time.Millisecond
 )
 
 // ErrReject turns a job into a dead letter at once. A handler returns it, or an error that wraps it.
@@ -65,7 +67,7 @@ type Worker struct {
 // Delay returns the header that keeps a message from workers for some time after it is stored. Other readers get the
 // message at once.
 func Delay(delay time.Duration) Header {
-	return Header{"Liftbridge-Delay", fmt.Appendf(nil, "%dms", max(delay, 0).Milliseconds())}
+	return Header{"Liftbridge-Delay", fmt.Appendf(nil, "%dms", milliseconds(max(delay, 0)))}
 }
 
 // DeliverAt is like Delay, for a point in time.
@@ -92,7 +94,7 @@ func (c *Client) Work(ctx context.Context, config Worker, handle func(Job) error
 		return err
 	} else if config.MaxDeliveries < 0 || config.MaxDeliveries > maxDeliveries {
 		return invalid("Worker.MaxDeliveries is %d; give at most %d, or 0 to leave it unchanged", config.MaxDeliveries, maxDeliveries)
-	} else if max(config.RetryDelay, config.MaxRetryDelay).Milliseconds() > math.MaxUint32 {
+	} else if milliseconds(max(config.RetryDelay, config.MaxRetryDelay)) > math.MaxUint32 {
 		return invalid("a retry delay of the Worker is too long; give at most 49 days")
 	} else if config.Concurrency < 0 {
 		return invalid("Worker.Concurrency is %d; use 0 for the default", config.Concurrency)
@@ -181,8 +183,20 @@ type worker struct {
 	running    int
 	batching   bool // whether a timer will send the unsent requests
 	lastStart  time.Time
-	duration   time.Duration // the moving average of a job, or 0 before the first
+	duration   jobDuration
 }
+
+// A jobDuration is the average of the last 8 jobs, or of those in the last slack if they are more.
+type jobDuration struct{ jobs, total float64 }
+
+func (d *jobDuration) add(took time.Duration) {
+	d.jobs, d.total = d.jobs+1, d.total+float64(took)
+	kept := min(1, max(8/d.jobs, float64(slack)/d.total))
+	d.jobs, d.total = d.jobs*kept, d.total*kept
+}
+
+// average returns 0 before the first job.
+func (d *jobDuration) average() time.Duration { return time.Duration(d.total / max(d.jobs, 1)) }
 
 type heldJob struct {
 	Job
@@ -242,16 +256,17 @@ func (w *worker) enter(next phase) {
 func (w *worker) runJobs() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	var previous *heldJob
+	mayWait := false // whether the previous job was short, and no suspect
 	for {
 		job := w.startJob()
-		if job == nil || previous == nil || job.suspect || previous.suspect || w.duration >= shortJob {
+		if job == nil || job.suspect || !mayWait {
 			w.flushUnsent()
 		} else if !w.batching {
 			w.batching = true
 			time.AfterFunc(batchFor, w.endBatch)
 		}
-		if previous = job; job == nil {
+		if job == nil {
+			mayWait = false
 			if w.phase != serving {
 				return
 			}
@@ -264,10 +279,9 @@ func (w *worker) runJobs() {
 		job.cancel()
 		took := max(time.Since(began), time.Microsecond)
 		w.mu.Lock()
-		if w.running--; w.duration == 0 {
-			w.duration = took
-		}
-		w.duration += (took - w.duration) / 8
+		w.running--
+		w.duration.add(took)
+		mayWait = !job.suspect && max(took, w.duration.average()) < shortJob
 		job.finished, job.err = true, err
 		job.from.report(job)
 	}
@@ -342,7 +356,7 @@ func (p *partition) report(job *heldJob) {
 func credit(concurrency, partitions int, roundTrip, duration time.Duration) uint32 {
 	total := float64(concurrency)
 	if duration > 0 {
-		total = math.Round(total * (1 + float64(2*roundTrip+25*time.Millisecond)/float64(duration)))
+		total = math.Round(total * (1 + float64(2*roundTrip+slack)/float64(duration)))
 	}
 	return uint32(min(math.Ceil(total/float64(partitions)), maxCredit))
 }
@@ -361,9 +375,9 @@ func (p *partition) wantedCredit() uint32 {
 			sharing++
 		}
 	}
-	duration := p.duration
-	if duration > 0 && p.running == p.Concurrency { // jobs may have become slow
-		duration = max(duration, now.Sub(p.lastStart))
+	duration := p.duration.average()
+	if elapsed := now.Sub(p.lastStart); duration > 0 && p.running == p.Concurrency && elapsed > slack {
+		duration = max(duration, elapsed) // jobs may have become slow
 	}
 	return credit(p.Concurrency, sharing, p.line.roundTrip, duration)
 }
@@ -412,15 +426,19 @@ func (p *partition) attempt(c *call) error {
 	l := p.connect(c)
 	defer p.disconnect()
 	for {
-		response := new(pb.WorkResponse)
-		if err := c.receive(response); err != nil {
+		var encoded []byte
+		if err := c.receive(&encoded); err != nil {
 			if p.hasLeft() {
 				return nil
 			}
 			return err
 		}
 		c.expect()
-		p.apply(l, response)
+		response, jobs, err := decodeWork(encoded)
+		if err != nil {
+			return err
+		}
+		p.apply(l, response, jobs)
 	}
 }
 
@@ -436,7 +454,7 @@ func (p *partition) connect(c *call) *line {
 	p.attempts++
 	open := &pb.Open{Stream: p.Stream, Partition: p.number, Group: p.Group, Worker: p.id, Attempt: p.attempts,
 		MaxDeliver: uint32(p.MaxDeliveries), Ordered: p.Ordered,
-		RetryDelayMs: uint32(p.RetryDelay.Milliseconds()), MaxRetryDelayMs: uint32(p.MaxRetryDelay.Milliseconds())}
+		RetryDelayMs: uint32(milliseconds(p.RetryDelay)), MaxRetryDelayMs: uint32(milliseconds(p.MaxRetryDelay))}
 	p.line = &line{call: c, began: time.Now(), sequence: 1, unsent: &pb.WorkRequest{Sequence: 1, Open: open, Extend: true}}
 	for _, job := range p.started {
 		open.Working = append(open.Working, &pb.Started{Offset: job.Offset, Delivery: uint32(job.Delivery)})
@@ -471,7 +489,7 @@ func (p *partition) extend(l *line, interval time.Duration) {
 	}
 }
 
-func (p *partition) apply(l *line, response *pb.WorkResponse) {
+func (p *partition) apply(l *line, response *pb.WorkResponse, jobs []Record) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if len(response.Lost) > 0 {
@@ -503,14 +521,17 @@ func (p *partition) apply(l *line, response *pb.WorkResponse) {
 			}
 		}
 	}
-	for i, sent := range response.Jobs {
-		job := &heldJob{from: p, Job: Job{Partition: p.number, Delivery: 1, Record: Record{Offset: sent.Offset, Key: sent.Key,
-			Value: sent.Value, Headers: headersOf(sent.Headers), Subject: sent.Subject, ReplySubject: sent.ReplySubject,
-			timestamp: sent.Timestamp}}}
+	held := make([]heldJob, len(jobs))
+	for i := range held {
+		job := &held[i]
+		job.from, job.Job = p, Job{Record: jobs[i], Partition: p.number, Delivery: 1}
 		if i < len(response.Deliveries) {
 			job.Delivery, job.suspect = int(response.Deliveries[i]), true
 		}
-		p.reserve, p.lastJob = append(p.reserve, job), time.Now()
+		p.reserve = append(p.reserve, job)
+	}
+	if len(jobs) > 0 {
+		p.lastJob = time.Now()
 	}
 	if l.unsent == nil { // otherwise the end of the batch flushes
 		p.flush()

@@ -5,7 +5,7 @@
 // - Partitions that are added later are read from their first message, unless the subscription has a stop.
 // - A read-only partition is read again once it is writable, unless all partitions have ended by then.
 import { setMaxListeners } from "node:events";
-import { LiftbridgeError } from "./errors.js";
+import { hasReason, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
 import { onAbort, sleep } from "./retries.js";
 import { firstRequest, read, type SubscribedRecord, type SubscribeOptions } from "./subscription.js";
@@ -57,9 +57,13 @@ export async function* readAll(
   async function follow(request: api.SubscribeRequest): Promise<void> {
     while (!signal.aborted) {
       unfinished++;
-      for await (const records of read(transport, request, signal)) {
-        if (signal.aborted) return;
-        await new Promise<void>((taken) => (arrived.push({ records, taken }), wake()));
+      try {
+        for await (const records of read(transport, request, signal)) {
+          if (signal.aborted) return;
+          await new Promise<void>((taken) => (arrived.push({ records, taken }), wake()));
+        }
+      } catch (error) {
+        if (!hasReason(error, "END_OF_READONLY") || unfinished === 1) throw error;
       }
       if (--unfinished === 0) ended.abort();
       if (options.stop != null) return;

@@ -70,7 +70,8 @@ export class Client {
 
   /**
    * Resolves to the records of a stream once their start is fixed. They are in order within each partition. The iteration
-   * ends with its stop, the signal, the client or the end of read-only partitions, and throws a permanent error.
+   * ends with its stop, the signal or the client, and throws a permanent error. Without a stop, that is `END_OF_READONLY`
+   * once all of its partitions are read-only and read to their end.
    */
   async subscribe(options: SubscribeOptions): Promise<AsyncGenerator<SubscribedRecord, void>> {
     const [transport, signals] = [this.#transport, [this.#stopping.signal, options.signal]];

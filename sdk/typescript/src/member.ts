@@ -9,6 +9,7 @@ import * as api from "./generated/api.js";
 import type { Handlers } from "./handlers.js";
 import { keyOf, MemberCall } from "./member-call.js";
 import { parseStart, type Start } from "./positions.js";
+import { CONSUME } from "./records.js";
 import { onAbort, Retries } from "./retries.js";
 import type { Transport } from "./transport.js";
 import { checkInteger, checkName } from "./values.js";
@@ -134,7 +135,6 @@ export class Member {
       try {
         await this.#runCall(stop);
       } catch (error) {
-        if (hasReason(error, "END_OF_READONLY")) break;
         if (!stop.aborted && !this.failure) await this.#retries.wait(error, stop);
         else if (error instanceof LiftbridgeError && error.reason !== "CANCELLED") {
           this.transport.log(`${this.what}: its last records may be delivered again: ${error.message}`);
@@ -149,7 +149,7 @@ export class Member {
     let call: Call<api.ConsumeRequest, api.ConsumeResponse> | undefined;
     const undo = onAbort(stop, () => call || abandon.abort());
     try {
-      call = await this.transport.open(api.APIService.consume, { signal: abandon.signal, previous: this.#lastCall });
+      call = await this.transport.open(CONSUME, { signal: abandon.signal, previous: this.#lastCall });
       this.#lastCall = call;
       this.#current = new MemberCall(this, call, stop);
       await this.#current.run(() => this.#retries.reset());

@@ -4,11 +4,12 @@ import { DEFAULTS } from "./defaults.js";
 import { hasReason, LiftbridgeError } from "./errors.js";
 import * as api from "./generated/api.js";
 import { parsePosition, parseStart, type Start, type Stop } from "./positions.js";
+import { SUBSCRIBE } from "./records.js";
 import { Retries } from "./retries.js";
 import type { Transport } from "./transport.js";
 import { type Bytes, toHeaders } from "./values.js";
 
-const { STOP_OFFSET, STOP_TIMESTAMP } = api.StopPosition;
+const { STOP_OFFSET, STOP_ON_CANCEL, STOP_TIMESTAMP } = api.StopPosition;
 const REQUEST_HEADERS = { "liftbridge-heartbeat": "2000", "liftbridge-gaps": "1" };
 const MAX_BATCH_BYTES = 256 << 10; // grpc-js buffers 16 responses for a reader that has stopped
 
@@ -84,7 +85,10 @@ export async function firstRequest(
   return request;
 }
 
-/** Yields the records of each response, until the signal, the stop or the end of a read-only partition. Advances `request`. */
+/**
+ * Yields the records of each response until the signal or the stop, and advances `request`. The end of a read-only
+ * partition counts as the stop. If there is no stop, it throws END_OF_READONLY.
+ */
 export async function* read(
   transport: Transport,
   request: api.SubscribeRequest,
@@ -97,7 +101,7 @@ export async function* read(
   while (!signal.aborted && !(request.stopPosition === STOP_OFFSET && request.startOffset > request.stopOffset)) {
     let hasResponded = false;
     try {
-      call = await transport.open(api.APIService.subscribeBatches, {
+      call = await transport.open(SUBSCRIBE, {
         signal,
         headers: REQUEST_HEADERS,
         previous: call,
@@ -124,7 +128,9 @@ export async function* read(
       if (!hasReason(error, "END_OF_READONLY", "STOP_REACHED", "EMPTY_RANGE")) await retries.wait(error, signal);
       // When a call fails, grpc-js can drop all responses but the first. Only a call without any proves the end, or
       // else a second one that has nothing but heartbeats.
-      else if (!hasResponded || ++emptyEnds > 1) return;
+      else if (hasResponded && ++emptyEnds <= 1) continue;
+      else if (request.stopPosition === STOP_ON_CANCEL && hasReason(error, "END_OF_READONLY")) throw error;
+      else return;
     }
   }
 }

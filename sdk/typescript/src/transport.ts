@@ -4,13 +4,14 @@
 import * as grpc from "@grpc/grpc-js";
 import { Call, type Method, SILENCE_SECONDS } from "./call.js";
 import { Connection } from "./connection.js";
+import { DEFAULTS } from "./defaults.js";
 import { LiftbridgeError } from "./errors.js";
 import { containErrors, type Hooks } from "./hooks.js";
 import { type Log, onAbort, Retries } from "./retries.js";
 import { type ClientOptions, resolveSettings, type Server, type Settings } from "./settings.js";
 
 /** How long the unary calls of a program are retried. */
-export const RETRY_MS = 60_000;
+export const RETRY_MS = DEFAULTS.callTimeoutMs;
 const MAX_CALLS = 90; // on one connection; proxies allow 100 by default
 const AVOID_SILENT_MS = 30_000;
 const SLOW_LINK_AFTER = 2; // silent calls in a row

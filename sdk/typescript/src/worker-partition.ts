@@ -7,6 +7,7 @@
 import type { Call } from "./call.js";
 import { LiftbridgeError } from "./errors.js";
 import * as queue from "./generated/queue.js";
+import { WORK } from "./records.js";
 import { Retries } from "./retries.js";
 import type { Transport } from "./transport.js";
 
@@ -29,8 +30,12 @@ export interface Scheduler {
   startJobs(): void;
 }
 
-interface Started {
+/** A job that is in the reserve, or has started. */
+export interface HeldJob {
   job: Job;
+  partition: WorkerPartition;
+  /** Whether it may have been with a worker before. */
+  isSuspect: boolean;
   outcome?: Outcome;
   /** Of the request that has the outcome. */
   sequence?: bigint;
@@ -40,16 +45,17 @@ export class WorkerPartition {
   running = 0;
   /** The shortest one of the current call. */
   roundTripMs: number | undefined;
+  /** Resolves when all requests so far have reached the socket. */
+  written = Promise.resolve();
 
-  readonly #started = new Map<bigint, Started>();
+  readonly #started = new Map<bigint, HeldJob>();
   readonly #abandon = new AbortController();
-  #reserve: Job[] = [];
+  #reserve: HeldJob[] = [];
   #call: Call<queue.WorkRequest, queue.WorkResponse> | undefined;
   #lastCall: Call<queue.WorkRequest, queue.WorkResponse> | undefined;
   #opened: queue.Opened | undefined;
   #next = queue.WorkRequest.create({ sequence: 1n });
   #extensions: { sequence: bigint; sentAt: number }[] = [];
-  #written = Promise.resolve();
   #credit = 0;
   #reservedUntil = 0;
   #activeUntil = 0;
@@ -83,32 +89,31 @@ export class WorkerPartition {
     if (this.#started.size) this.transport.log(`${what}: ${this.#started.size} finished jobs may be delivered again`);
   }
 
-  /** Takes the next job, if one may start now. The caller has to `send` its start before running it. */
-  start(): Job | undefined {
-    const job = performance.now() < this.#reservedUntil ? this.#reserve.shift() : undefined;
-    if (!job) return undefined;
+  /** Takes the next job, if one may start now. The caller has to `send` its start. */
+  start(now: number): HeldJob | undefined {
+    const held = now < this.#reservedUntil ? this.#reserve.shift() : undefined;
+    if (!held) return undefined;
     this.running++;
-    this.#started.set(job.offset, { job });
-    this.#next.start.push(job.offset);
-    return job;
+    this.#started.set(held.job.offset, held);
+    this.#next.start.push(held.job.offset);
+    return held;
   }
 
   /** Adds the outcome of a job to the next request, unless the job was lost meanwhile. */
-  finish(job: Job, outcome: Outcome): void {
+  finish(held: HeldJob, outcome: Outcome): void {
     this.running--;
-    const started = this.#started.get(job.offset);
-    if (started?.job !== job) return;
-    started.outcome = outcome;
-    this.#report(started);
+    if (this.#started.get(held.job.offset) !== held) return;
+    held.outcome = outcome;
+    this.#report(held);
   }
 
-  /** Sends what has accumulated, if anything, and resolves when all requests have reached the socket. */
-  send(): Promise<void> {
-    if (!this.#call) return this.#written;
+  /** Sends what has accumulated, if anything. */
+  send(): void {
+    if (!this.#call) return;
     const request = this.#next;
     let credit = this.scheduler.creditOf(this);
     // When jobs have become slow or the worker stops, other workers should get the reserve.
-    if (this.#reserve.length > 2 * credit) request.release = this.#reserve.splice(credit).map((job) => job.offset);
+    if (this.#reserve.length > 2 * credit) request.release = this.#reserve.splice(credit).map(({ job }) => job.offset);
     const { start, done, retry, reject, release } = request;
     const hasJobs = [start, done, retry, reject, release].some((list) => list.length);
     // While the reserve is ample, results use up the credit, so that the server replaces many jobs in one response.
@@ -117,13 +122,12 @@ export class WorkerPartition {
     // The estimate changes with every job, which is not worth a request of its own.
     const isCreditDue =
       Math.abs(credit - this.#credit) > this.#credit / 8 || (!this.#reserve.length && credit > this.#credit);
-    if (!hasJobs && !request.extend && !isCreditDue) return this.#written;
+    if (!hasJobs && !request.extend && !isCreditDue) return;
     if (credit !== this.#credit) request.credit = this.#credit = credit;
     if (request.extend) this.#extensions.push({ sequence: request.sequence, sentAt: performance.now() });
     request.unhurried = !this.#opened?.ordered; // in an ordered queue, the next job of a key waits for the confirmation
     this.#next = queue.WorkRequest.create({ sequence: request.sequence + 1n });
-    this.#written = this.#call.write(request);
-    return this.#written;
+    this.written = this.#call.write(request);
   }
 
   /** Makes `run` return once the results are stored. No job may be running. */
@@ -138,7 +142,7 @@ export class WorkerPartition {
   }
 
   async #runCall(retries: Retries): Promise<void> {
-    const call = await this.transport.open(queue.QueueService.work, {
+    const call = await this.transport.open(WORK, {
       signal: this.#abandon.signal,
       previous: this.#lastCall,
     });
@@ -162,7 +166,7 @@ export class WorkerPartition {
         }
         if (call.ended) continue;
         this.scheduler.startJobs();
-        void this.send();
+        this.send();
       }
     } finally {
       clearInterval(timer);
@@ -175,10 +179,10 @@ export class WorkerPartition {
 
   #extend(): void {
     this.#next.extend = true;
-    void this.send();
+    this.send();
   }
 
-  #report(started: Started): void {
+  #report(started: HeldJob): void {
     if (!started.outcome) return;
     const { kind, reason = "" } = started.outcome;
     if (kind === "done") this.#next.done.push(started.job.offset);
@@ -192,12 +196,18 @@ export class WorkerPartition {
     this.#opened ??= opened;
     if (lost.length) {
       const offsets = new Set(lost);
-      this.#reserve = this.#reserve.filter((job) => !offsets.has(job.offset));
+      this.#reserve = this.#reserve.filter(({ job }) => !offsets.has(job.offset));
       const count = lost.filter((offset) => this.#started.delete(offset)).length;
       if (count)
         this.transport.log(`${count} started jobs of ${stream}/${partition} were taken back, and may run again`);
     }
-    jobs.forEach((job, index) => this.#reserve.push({ ...job, stream, partition, delivery: deliveries[index] ?? 1 }));
+    const isSuspect = deliveries.length > 0;
+    (jobs as Job[]).forEach((job, index) => {
+      job.stream = stream;
+      job.partition = partition;
+      job.delivery = isSuspect ? deliveries[index] : 1;
+      this.#reserve.push({ job, partition: this, isSuspect, outcome: undefined, sequence: undefined });
+    });
     if (jobs.length) this.#activeUntil = now + ACTIVE_MS;
     for (const [offset, { sequence }] of confirmed ? this.#started : []) {
       if (sequence !== undefined && sequence <= confirmed) this.#started.delete(offset);

@@ -211,6 +211,7 @@ async function defaults(): Promise<void> {
   const values = {
     address: server,
     delivery_timeout_ms: producer.deliveryTimeoutMs,
+    append_timeout_ms: DEFAULTS.callTimeoutMs,
     buffer_bytes: producer.bufferBytes,
     compression: Number(producer.compression),
     spread: Number(producer.spread),

@@ -4,7 +4,7 @@ import { test, type TestContext } from "node:test";
 import { status } from "@grpc/grpc-js";
 import { callHandler } from "../src/hooks.js";
 import { api, hasReason, type Job, queue } from "../src/index.js";
-import { creditFor } from "../src/worker.js";
+import { creditFor, JobDuration } from "../src/worker.js";
 import { connected, fakeServer, gate, LIBRARY_URL } from "./fake-server.js";
 
 const { consume, fetchMetadata, subscribeBatches } = api.APIService;
@@ -24,7 +24,7 @@ test("a subscription continues after its last record, and ends with a read-only 
   const { startPosition, startOffset } = await call.next();
   assert.deepEqual([startPosition, startOffset], [api.StartPosition.OFFSET, 8n]);
   call.fail(status.RESOURCE_EXHAUSTED, "END_OF_READONLY");
-  assert.equal((await second).done, true);
+  await assert.rejects(second, { reason: "END_OF_READONLY" });
   await client.close();
 });
 
@@ -86,7 +86,8 @@ test("a member pauses after the running batch, and drops the records that arrive
   await call.next(({ commit }) => commit === 4n);
   assert.deepEqual(handled, [0n, 1n]);
   call.fail(status.RESOURCE_EXHAUSTED, "END_OF_READONLY");
-  await Promise.all([member, client.close()]);
+  await assert.rejects(member, { reason: "END_OF_READONLY" });
+  await client.close();
 });
 
 test("a member rejoins if its handler passes on a failed commit, and an older server refuses", async (t) => {
@@ -168,7 +169,7 @@ test("a member logs an uncovered period, and commits it", async (t) => {
   await call.next(({ commit }) => commit === 1n);
   assert.match(logged.join(), /s\/0 from 1970-01-01T00:00:00.000Z to 1970-01-01T00:00:01.000Z may be missing \(lost\)/);
   call.fail(status.RESOURCE_EXHAUSTED, "END_OF_READONLY");
-  await member;
+  await assert.rejects(member, { reason: "END_OF_READONLY" });
   await client.close();
 });
 
@@ -212,6 +213,15 @@ test("the credit follows the examples of the worker protocol", () => {
   assert.equal(creditFor(100, 100, 0.01), 10_000);
 });
 
+test("the duration of jobs ignores one pause, and follows slow jobs", () => {
+  const duration = new JobDuration();
+  for (let job = 0; job < 50_000; job++) duration.add(0.001);
+  duration.add(10);
+  assert.ok(duration.ms < 0.002);
+  for (let job = 0; job < 10; job++) duration.add(1000);
+  assert.ok(duration.ms > 500);
+});
+
 async function startWorker(t: TestContext, handler: (job: Job) => unknown) {
   const { client, accept, logged } = await connected(t);
   const worker = client.work({ stream: "s", group: "g", handler });
@@ -238,6 +248,33 @@ test("a worker reclaims a job whose result is unconfirmed, and sends the result 
   const { open, done } = (await acceptWork()).first;
   assert.deepEqual(open, { ...broken.first.open, attempt: 2n, working: [{ offset: 5n, delivery: 2 }] });
   assert.deepEqual(done, [5n]);
+  await stop();
+});
+
+test("short jobs share requests, but the start and the result of a suspect never wait", async (t) => {
+  t.mock.method(performance, "now", () => 0);
+  const { acceptWork, stop } = await startWorker(t, () => {});
+  const { call, respond } = await acceptWork();
+  const next = async () => {
+    const { start, done } = await call.next(({ start, done }) => start.length || done.length);
+    return `start ${start}, done ${done}`;
+  };
+  respond({ jobs: [{ offset: 0n }, { offset: 1n }, { offset: 2n }] });
+  assert.deepEqual([await next(), await next()], ["start 0, done ", "start 1,2, done 0,1,2"]);
+  respond({ jobs: [{ offset: 3n }, { offset: 4n }], deliveries: [1, 1] });
+  assert.deepEqual([await next(), await next(), await next()], ["start 3, done ", "start 4, done 3", "start , done 4"]);
+  await stop();
+});
+
+test("what short jobs have collected is sent while a later one is still running", async (t) => {
+  t.mock.method(performance, "now", () => 0);
+  const mayEnd = gate();
+  const { acceptWork, stop } = await startWorker(t, ({ offset }) => offset && mayEnd);
+  const { call, respond } = await acceptWork();
+  respond({ jobs: [{ offset: 0n }, { offset: 1n }] });
+  const { start, done } = await call.next(({ done }) => done.length);
+  assert.deepEqual([start, done], [[1n], [0n]]);
+  mayEnd.open();
   await stop();
 });
 

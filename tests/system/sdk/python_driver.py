@@ -335,6 +335,7 @@ async def defaults(_):
     found = {
         "address": DEFAULT_SERVER,
         "delivery_timeout_ms": round(lc.Options().publisher_retry_timeout * 1000),
+        "append_timeout_ms": round(lc.Options().retry_timeout * 1000),
         "buffer_bytes": default(lc.Client.publisher, "max_bytes"),
         "compression": int(lc.Options().compression != "none"),
         "spread": int(default(lc.Client.publisher, "partitioner") is not None),

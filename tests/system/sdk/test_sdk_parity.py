@@ -19,6 +19,7 @@ from sdk_pipelines import CLIENT
 DEFAULTS = {
     "address": "127.0.0.1:9292",
     "delivery_timeout_ms": "120000",
+    "append_timeout_ms": "60000",
     "buffer_bytes": str(32 << 20),
     "compression": "0",
     "spread": "0",
@@ -28,8 +29,8 @@ DEFAULTS = {
     "member_concurrency": "1",
     "worker_concurrency": "1",
 }
-# Python programs rely on this default, and would handle their whole stream again if it changed.
-EXCEPTIONS = {"python": {"subscription_start": "new"}}
+# Python programs of 0.9.0 rely on these defaults. With another start, they would handle their stream again.
+EXCEPTIONS = {"python": {"subscription_start": "new", "append_timeout_ms": "30000"}}
 # These members keep their partitions when a call breaks. tests/client/groups lets them lose one.
 RESUMING_MEMBERS = {"python"}
 CAPABILITIES = {}
@@ -79,6 +80,23 @@ def stop_at_the_newest_message_does_not_move_after_a_reconnect(drivers, api, ser
     break_calls(relay, server)
     assert subscription.wait_exit() == (0, "closed"), subscription.describe()
     assert values(subscription) == expected
+
+
+@capability
+def end_of_a_readonly_stream_is_an_error_unless_the_reader_has_a_stop(drivers, api, client, **_):
+    stream = create(api, partitions=2)
+    add(api, stream, "a", "b")
+    client.set_readonly(stream)
+    ended = 1, "error END_OF_READONLY permanent"
+    drivers.common |= {"stream": stream}
+    readers = {
+        drivers.start("subscribe", partition=0): ended,
+        drivers.start("subscribe", partition="all"): ended,
+        drivers.start("subscribe", partition=0, stop=5): (0, "closed"),
+        drivers.start("consume", group=stream): ended,
+    }
+    for reader, end in readers.items():
+        assert (reader.wait_exit(), values(reader)) == (end, ["a", "b"]), reader.describe()
 
 
 @capability

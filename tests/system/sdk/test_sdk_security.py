@@ -174,3 +174,12 @@ def test_library_takes_its_settings_from_the_environment(drivers, files, api, tl
     producer.close()
     assert not producer.failed()
     assert violations(producer, stored(api, stream)) == {}
+
+
+def test_token_of_the_environment_goes_to_given_addresses_as_on_the_command_line(
+    language, drivers, files, api, tls, monkeypatch
+):
+    """Python is the exception, because its programs of 0.9.0 give addresses and expect no variables."""
+    monkeypatch.setenv("LIFTBRIDGE_CLIENT_TOKEN", (files.directory / "third.token").read_text())
+    subscription = drivers.start("subscribe", **tls, stream=create(api), stop="latest")
+    assert subscription.wait_exit()[0] == (language == "python"), subscription.describe()

@@ -333,6 +333,7 @@ func defaults(context.Context, *liftbridge.Client) error {
 	for name, value := range map[string]any{
 		"address":             liftbridge.DefaultAddress,
 		"delivery_timeout_ms": liftbridge.DefaultDeliveryTimeout.Milliseconds(),
+		"append_timeout_ms":   liftbridge.AppendTimeout.Milliseconds(),
 		"buffer_bytes":        liftbridge.DefaultMaxBufferedBytes,
 		"compression":         bit[liftbridge.ProducerConfig{}.Compress],
 		"spread":              bit[liftbridge.ProducerConfig{}.Spread],

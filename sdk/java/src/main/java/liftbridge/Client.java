@@ -22,7 +22,7 @@ import liftbridge.proto.CreateStreamRequest;
 /** The connection to a cluster, which threads can share. It connects when it is first used. */
 public final class Client implements AutoCloseable {
   static final System.Logger LOG = System.getLogger("liftbridge");
-  private static final long UNARY_TIMEOUT_MS = 60_000;
+  static final long UNARY_TIMEOUT_MS = 60_000;
 
   final Servers servers;
   final HookCaller hooks;

@@ -336,6 +336,7 @@ public final class Driver {
   private static void printDefaults() {
     say("default address", Environment.DEFAULT_ADDRESS);
     say("default delivery_timeout_ms", Producer.DEFAULT_DELIVERY_TIMEOUT.toMillis());
+    say("default append_timeout_ms", Client.UNARY_TIMEOUT_MS);
     say("default buffer_bytes", Producer.DEFAULT_BUFFER_BYTES);
     say("default compression", Producer.DEFAULT_COMPRESSION ? 1 : 0);
     say("default spread", Producer.DEFAULT_SPREAD ? 1 : 0);
