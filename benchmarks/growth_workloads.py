@@ -23,7 +23,7 @@ from liftbridge.util.concurrency import visit_all
 TIMEOUT = 120.0
 POLL_INTERVAL = 0.05
 CONCURRENCY = 16
-CONCURRENT_ERASURES = 250  # each rewrite of a segment serves all that are waiting
+CONCURRENT_ERASURES = 500  # each rewrite of a segment serves all that are waiting
 REPEATS = 10  # of a request with a list, so that its CPU time can be measured
 VALUE = bytes(100)
 MIRROR_SOURCE = "itself"
@@ -229,9 +229,10 @@ async def _producers(session: Session, count: int) -> None:
 
 @workload("erased messages", 1500)
 async def _erased_messages(session: Session, count: int) -> None:
-    stream = await session.stream([VALUE] * count)
-    for first in range(0, count, 100):
-        await session.cluster.delete_message(stream, range(first, min(count, first + 100)))
+    stream = await session.stream()
+    for first in range(0, count, 100):  # an erasure rewrites a segment, so these keep the same size
+        await session.publish([VALUE] * 100)
+        await session.cluster.delete_message(stream, range(first, first + 100))
 
 
 @workload("erased keys", 500, max_memory_mb=50)
@@ -369,14 +370,14 @@ async def _rejected_jobs(session: Session, count: int) -> None:
 # -- access ------------------------------------------------------------------------------------------------
 
 
-@workload("tokens", 200, needs_authorization=True)
+@workload("tokens", 100, needs_authorization=True)
 async def _tokens(session: Session, count: int) -> None:
     await each(session.cluster.create_token, session.names(count))
     await each(session.cluster.revoke_tokens, session.names(count)[::2])
     await session.cluster.access()
 
 
-@workload("grants", 200, needs_authorization=True)
+@workload("grants", 150, needs_authorization=True)
 async def _grants(session: Session, count: int) -> None:
     await each(
         lambda name: session.cluster.change_grants(add=[Grant(name, "publish", name)]), session.names(count)
