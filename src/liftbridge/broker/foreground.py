@@ -26,7 +26,7 @@ from liftbridge.broker.obs.endpoint import MonitoringEndpoint
 from liftbridge.broker.services import ServerStartError, ServiceRegistry
 from liftbridge.net.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
 from liftbridge.net.poller import MonotonicClock
-from liftbridge.util.allocator import share_one_arena
+from liftbridge.util.allocator import release_free_memory, share_one_arena
 from liftbridge.util.cgroups import memory_limit
 from liftbridge.util.launcher import ServerReadyNotification
 from liftbridge.util.nurseries import background
@@ -92,6 +92,7 @@ def run_in_foreground(
         gc.collect()
         gc.freeze()
         gc.set_threshold(*thresholds)
+        release_free_memory()  # loading the metadata has made several copies of it
         nats = tuple(map(hide_users, addresses.nats))
         ready = ServerReadyNotification(addresses.grpc_host, addresses.grpc_port, nats)
         if notifier is not None:

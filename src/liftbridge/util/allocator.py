@@ -16,11 +16,21 @@ _M_ARENA_MAX = -8  # from malloc.h
 
 def share_one_arena() -> None:
     """Make the threads that start from now on share the main arena, unless the environment sets a number."""
-    if sys.platform != "linux" or "MALLOC_ARENA_MAX" in os.environ:
+    if "MALLOC_ARENA_MAX" not in os.environ:
+        _call("mallopt", _M_ARENA_MAX, 1)
+
+
+def release_free_memory() -> None:
+    """Return the freed memory to the system, including the gaps between blocks that are in use."""
+    _call("malloc_trim", 0)
+
+
+def _call(function: str, *arguments: int) -> None:
+    if sys.platform != "linux":
         return
     try:
         import ctypes
 
-        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
+        getattr(ctypes.CDLL(None), function)(*map(ctypes.c_long, arguments))
     except (ImportError, AttributeError, OSError):
         pass  # a Python without ctypes, or another C library
