@@ -93,6 +93,7 @@ class MirrorSourceRegistry:
         self._sources: dict[str, MirrorSource] = {}
         self._links: dict[MirrorSource, _SourceConnections] = {}
         self._opening = trio.Lock()
+        self._refreshing = trio.Lock()
 
     async def load(self) -> None:
         """Read the sources file. Raises ConfigError."""
@@ -102,15 +103,16 @@ class MirrorSourceRegistry:
 
     async def refresh(self) -> None:
         """Reread the sources file if it has changed."""
-        if self._path is None or await trio.to_thread.run_sync(state_of, self._path) == self._state:
-            return
-        try:
-            await self.load()
-        except ConfigError as error:
-            self.failure = f"{KEY} cannot be used, so the last sources stay in use: {error}"
-            _logger.warning("%s", self.failure)
-        else:
-            self.failure = ""
+        async with self._refreshing:  # or a second caller would go on while the file is still being read
+            if self._path is None or await trio.to_thread.run_sync(state_of, self._path) == self._state:
+                return
+            try:
+                await self.load()
+            except ConfigError as error:
+                self.failure = f"{KEY} cannot be used, so the last sources stay in use: {error}"
+                _logger.warning("%s", self.failure)
+            else:
+                self.failure = ""
 
     def find(self, name_or_address: str) -> MirrorSource:
         """Look up a source by name or address. Raises MirrorError."""
