@@ -202,8 +202,8 @@ class OfflineDirectory:
 def wrong_user_text(path: Path, owner: int) -> str:
     """Return the refusal of a command whose files the server's user could not read."""
     return (
-        f"run this as user {owner}, who owns {path} and has to read the new files; for example, begin the "
-        f"command with `sudo -u '#{owner}'`"
+        f"run this as user {owner}, the owner of {path}, who has to read the new files; for example, begin "
+        f"the command with `sudo -u '#{owner}'`"
     )
 
 
