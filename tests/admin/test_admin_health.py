@@ -83,3 +83,17 @@ def test_each_condition_counts_as_its_severity_says(condition):
     for status in (replace(HEALTHY, **reports[scope]) for scope in Scope if scope in condition.scope):
         assert bool(problems_of(status)) == (condition.severity is not Severity.NOTE)
         assert any(each.pending for each in findings_of(status)) == (condition.severity is Severity.FAULT)
+
+
+def test_a_problem_keeps_its_key_while_its_measurement_changes():
+    def keys(**seconds):
+        brokers = tuple(
+            replace(SERVER, id=name, problems=(Problem("disk_slow", f"a sync takes {each} seconds"),))
+            for name, each in seconds.items()
+        )
+        return {each.server: each.key for each in findings_of(replace(HEALTHY, brokers=brokers))}
+
+    first = keys(a=0.54, b=2)
+    assert first["a"] != first["b"]
+    assert keys(a=0.019, b=13) == first
+    assert keys(b=0.5) == {"b": first["b"]}

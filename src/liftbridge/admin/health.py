@@ -14,6 +14,7 @@ Invariants:
 
 from __future__ import annotations
 
+import re
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     _Report = tuple[PartitionStatus, Problem]
 
 _MAX_PARTITIONS_PER_LINE = 10
+_NUMBER = re.compile(r"(?<![\w-])\d[\d.,]*")  # not the digits of a name, such as server-1
 
 _OF_SERVERS = conditions_of(Scope.SERVER)
 _OF_PARTITIONS = conditions_of(Scope.PARTITION)
@@ -151,8 +153,10 @@ def _server_problems(status: ClusterStatus) -> Iterator[HealthFinding]:
         else:
             summary = f"{listed(affected)} {'reports' if len(affected) == 1 else 'report'} problems"
         severity = _OF_SERVERS[cause].severity if cause in _OF_SERVERS else Severity.FAULT
+        # A measurement differs in each poll, so the server identifies such a problem instead.
+        wording, numbers = _NUMBER.subn("", text)
         yield HealthFinding(
-            f"server:{cause}:{text}",
+            f"server:{cause}:{servers[0]}:{wording}" if numbers else f"server:{cause}:{text}",
             "warn" if all(map(_is_working, problems)) else "bad",
             f"{listed(servers)}: {_sentence(problems[0].reason)}",
             advice=_sentence(problems[0].advice),
@@ -396,7 +400,7 @@ def _stuck_groups(status: ClusterStatus) -> Iterator[HealthFinding]:
         # Only the member knows which message it fails on, so a complete command could skip a good one.
         advice = (
             "Check that member's log, and restart it if it hangs. If the log names a bad message, "
-            "`liftbridge group skip` passes over it. To see the positions:"
+            "`liftbridge group skip` passes over it. To see which messages the member holds:"
         )
         describe = CommandLine("group describe", (group,))
         yield HealthFinding(
