@@ -4,9 +4,10 @@ import math
 
 import pytest
 
-from liftbridge.client._queues.credit import CreditAllocator
+from liftbridge.client._queues.credit import MAX_RESERVE, CreditAllocator
 from liftbridge.client._queues.holdings import JobResult, PartitionJobTracker
 from liftbridge.client._queues.loans import JobLoan
+from liftbridge.client._queues.methods import check_numbers
 from liftbridge.proto import queue_pb2 as pb
 
 pytestmark = pytest.mark.quick
@@ -210,3 +211,9 @@ def test_reserve_is_not_released_while_later_jobs_may_be_on_their_way():
     deliver(only, now=1.5, received=withdrawal.sequence)
     credit.share(0, 1.5)
     assert sorted(only.request(1.5).release) == list(range(1, 20))
+
+
+def test_a_program_may_pass_the_default_reserve():
+    check_numbers(reserve=MAX_RESERVE)
+    with pytest.raises(ValueError, match="reserve must be a number from 0 to 5,000"):
+        check_numbers(reserve=MAX_RESERVE + 1)

@@ -34,7 +34,7 @@ _STALL_SECONDS = 0.2  # seconds that excess prefetched jobs may wait on a local 
 _RESERVE_TOLERANCE = 4  # prefetched jobs are released only above this multiple of the prefetch target
 _FIRST_RESERVE_BYTES = 256 << 10
 _MAX_RESERVE_BYTES = 16 << 20
-_DEFAULT_MAX_RESERVE = 5_000
+MAX_RESERVE = 5_000
 # The maximum number of started jobs per partition, which bounds the results that must be resent after a
 # reconnect.
 _MAX_STARTED = 8_000
@@ -60,7 +60,7 @@ class CreditAllocator:
     """
 
     def __init__(self, max_reserve: int | None) -> None:
-        self._max_reserve = _DEFAULT_MAX_RESERVE if max_reserve is None else max_reserve
+        self._max_reserve = MAX_RESERVE if max_reserve is None else max_reserve
         self.partitions: deque[PartitionJobTracker] = deque()
         self.duration = math.inf
         self.size = 1.0

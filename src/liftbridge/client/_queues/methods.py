@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from typing import Literal
 
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._queues.credit import MAX_RESERVE
 from liftbridge.client._queues.delays import milliseconds_of
 from liftbridge.client._queues.fetcher import WorkerJobFetcher
 from liftbridge.client._queues.jobs import Job
@@ -29,7 +30,7 @@ _BOUNDS: dict[str, tuple[float, float]] = {
     "lease": (1, 3_600),
     "max_deliver": (1, MAX_DELIVER),
     "max_retry_delay": (0.001, MAX_RETRY_DELAY_MS // 1000),
-    "reserve": (0, 2_000),
+    "reserve": (0, MAX_RESERVE),
     "retry_delay": (0.001, MAX_RETRY_DELAY_MS // 1000),
     "timeout": (0.01, math.inf),
 }
