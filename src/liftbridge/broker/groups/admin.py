@@ -48,6 +48,7 @@ from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.names import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.concurrency import visit_all
+from liftbridge.util.formatting import counted
 
 
 class GroupAdmin:
@@ -298,8 +299,8 @@ class GroupAdmin:
             return
         members = ", ".join(map(shown, list(group.members)[:5]))
         text = (
-            f"group {shown(name)} is active, with {len(group.members)} members: {members}. Stop them first, "
-            "or wait until they expire (groups.consumer.timeout)"
+            f"group {shown(name)} is active, with {counted(len(group.members), 'member')}: {members}. "
+            "Stop them first, or wait until they expire (groups.consumer.timeout)"
         )
         raise MetadataError(Reason.FAILED_PRECONDITION, f"{text}; {also}" if also else text)
 
