@@ -10,6 +10,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 import trio
@@ -26,6 +27,7 @@ CONCURRENCY = 16
 CONCURRENT_ERASURES = 500  # each rewrite of a segment serves all that are waiting
 REPEATS = 10  # of a request with a list, so that its CPU time can be measured
 VALUE = bytes(100)
+MIRROR_SECONDS = 2.0  # one round of polls
 MIRROR_SOURCE = "itself"
 CONFIG = {
     "busy.polling": False,  # it would spend CPU time on waiting for the client
@@ -191,15 +193,31 @@ async def _purges(session: Session, count: int) -> None:
         await session.cluster.purge_stream(stream, everything=True)
 
 
-@workload("mirrors", 15)
-async def _mirrors(session: Session, count: int) -> None:
-    source = await session.stream([VALUE])
+async def _mirror(session: Session, name: str) -> None:
+    await session.cluster.create_mirror(name, MIRROR_SOURCE, source_stream=session.name, subject=name)
+    await session.wait_stored(name, 1)
 
-    async def mirror(name: str) -> None:
-        await session.cluster.create_mirror(name, MIRROR_SOURCE, source_stream=source, subject=name)
-        await session.wait_stored(name, 1)
 
-    await each(mirror, session.names(count))
+@workload("promoted mirrors", 10)
+async def _promoted_mirrors(session: Session, count: int) -> None:
+    await session.stream([VALUE])
+
+    async def mirror_and_promote(name: str) -> None:
+        await _mirror(session, name)
+        await session.cluster.promote_mirror(name)
+
+    await each(mirror_and_promote, session.names(count))
+
+
+@workload("running mirrors", 10)
+async def _running_mirrors(session: Session, count: int) -> None:
+    """Mirrors poll their source, so few and many of them are comparable only over the same time."""
+    await session.stream([VALUE])
+    await each(partial(_mirror, session), session.names(count))
+    session.begin()
+    await session.publish([VALUE])
+    await trio.sleep(MIRROR_SECONDS)
+    await each(lambda name: session.wait_stored(name, 2), session.names(count))
 
 
 # -- messages ----------------------------------------------------------------------------------------------
