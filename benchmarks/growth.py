@@ -51,7 +51,7 @@ class Costs(NamedTuple):
 
 
 TITLES = "CPU s", "memory MB", "snapshot kB", "metrics kB", "restart: CPU s", "memory MB"
-NOISE = Costs(cpu=0.05, memory=2.0, snapshot=0.2, metrics=1.0, restart_cpu=0.15, restart_memory=2.0)
+NOISE = Costs(cpu=0.05, memory=2.0, snapshot=0.2, metrics=1.0, restart_cpu=0.3, restart_memory=2.0)
 NOTHING, UNLIMITED = (Costs(*[value] * len(TITLES)) for value in (0.0, math.inf))
 
 

@@ -19,6 +19,7 @@ from google.protobuf.message import Message
 from liftbridge.client import Client, Grant, Job, NotFoundError, Options, Outgoing, delayed
 from liftbridge.client._connections.connection import open_connection
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.util.concurrency import visit_all
 
 TIMEOUT = 120.0
@@ -66,6 +67,17 @@ class Session(AsyncExitStack):
     async def call(self, method: str, request: Message) -> None:
         """Make a call as generated stubs do."""
         await self._connection.unary(method, request.SerializeToString(), TIMEOUT)
+
+    async def open(
+        self, method: str, request: Message, *, last: bool
+    ) -> Callable[[], Awaitable[list[bytes]]]:
+        """Open a streaming call as stubs do, and return the function that receives its responses.
+
+        The client's readers would also poll the server, at a cost that grows with the duration of the run.
+        """
+        call = await self._connection.call(method)
+        await call.send(message_frame(request.SerializeToString()), last=last)
+        return call.receive
 
     def names(self, count: int) -> list[str]:
         return [f"{self.name}-{number}" for number in range(count)]
@@ -275,10 +287,14 @@ async def _cursors(session: Session, count: int) -> None:
 @workload("subscriptions", 200)
 async def _subscriptions(session: Session, count: int) -> None:
     stream = await session.stream()
-    opened = [await session.enter_async_context(session.client.subscribe(stream)) for _ in range(count)]
+    request = api_pb2.SubscribeRequest(stream=stream, startPosition="EARLIEST")
+    subscriptions = []
+    for _ in range(count):
+        subscriptions.append(receive := await session.open("Subscribe", request, last=True))
+        await receive()  # the confirmation
     await session.publish([VALUE])
-    for subscription in opened:
-        await anext(subscription)
+    for receive in subscriptions:
+        await receive()
 
 
 @workload("groups", 150)
@@ -322,14 +338,17 @@ async def _administered_groups(session: Session, count: int) -> None:
 
 @workload("groups with patterns", 20)
 async def _pattern_members(session: Session, count: int) -> None:
-    pattern = f"{session.name}*"
-    members = [
-        await session.enter_async_context(session.client.consumer(group, streams=[pattern]))
-        for group in session.names(count)
-    ]
+    members = []
+    for group in session.names(count):
+        settings = api_pb2.ConsumeOpen(groupId=group, consumerId="member", streams=[f"{session.name}*"])
+        members.append(
+            receive := await session.open("Consume", api_pb2.ConsumeRequest(open=settings), last=False)
+        )
+        await receive()  # it has joined
     await session.stream([VALUE])
-    for member in members:
-        await anext(member)
+    for receive in members:
+        while not any(api_pb2.ConsumeResponse.FromString(response).records for response in await receive()):
+            pass
 
 
 @workload("streams of a pattern", 30)
