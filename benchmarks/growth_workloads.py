@@ -68,16 +68,14 @@ class Session(AsyncExitStack):
         """Make a call as generated stubs do."""
         await self._connection.unary(method, request.SerializeToString(), TIMEOUT)
 
-    async def open(
-        self, method: str, request: Message, *, last: bool
-    ) -> Callable[[], Awaitable[list[bytes]]]:
-        """Open a streaming call as stubs do, and return the function that receives its responses.
+    async def open(self, method: str, request: Message, *, last: bool) -> Any:
+        """Open a streaming call as generated stubs do, and return it.
 
         The client's readers would also poll the server, at a cost that grows with the duration of the run.
         """
         call = await self._connection.call(method)
         await call.send(message_frame(request.SerializeToString()), last=last)
-        return call.receive
+        return call
 
     def names(self, count: int) -> list[str]:
         return [f"{self.name}-{number}" for number in range(count)]
@@ -288,13 +286,13 @@ async def _cursors(session: Session, count: int) -> None:
 async def _subscriptions(session: Session, count: int) -> None:
     stream = await session.stream()
     request = api_pb2.SubscribeRequest(stream=stream, startPosition="EARLIEST")
-    subscriptions = []
+    calls = []
     for _ in range(count):
-        subscriptions.append(receive := await session.open("Subscribe", request, last=True))
-        await receive()  # the confirmation
+        calls.append(call := await session.open("Subscribe", request, last=True))
+        await call.receive()  # the confirmation
     await session.publish([VALUE])
-    for receive in subscriptions:
-        await receive()
+    for call in calls:
+        await call.receive()
 
 
 @workload("groups", 150)
@@ -338,17 +336,25 @@ async def _administered_groups(session: Session, count: int) -> None:
 
 @workload("groups with patterns", 20)
 async def _pattern_members(session: Session, count: int) -> None:
-    members = []
-    for group in session.names(count):
+    async def commit_next(call: Any) -> bool:
+        """Commit the next responses, and return whether they have a message."""
+        responses = [api_pb2.ConsumeResponse.FromString(data) for data in await call.receive()]
+        await call.send(message_frame(api_pb2.ConsumeRequest(commit=responses[-1].id).SerializeToString()))
+        return any(response.records for response in responses)
+
+    async def join(group: str) -> None:
         settings = api_pb2.ConsumeOpen(groupId=group, consumerId="member", streams=[f"{session.name}*"])
-        members.append(
-            receive := await session.open("Consume", api_pb2.ConsumeRequest(open=settings), last=False)
-        )
-        await receive()  # it has joined
-    await session.stream([VALUE])
-    for receive in members:
-        while not any(api_pb2.ConsumeResponse.FromString(response).records for response in await receive()):
+        calls.append(call := await session.open("Consume", api_pb2.ConsumeRequest(open=settings), last=False))
+        await commit_next(call)
+
+    async def read(call: Any) -> None:
+        while not await commit_next(call):
             pass
+
+    calls: list[Any] = []
+    await each(join, session.names(count))
+    await session.stream([VALUE])
+    await visit_all(read, calls, count)
 
 
 @workload("streams of a pattern", 30)
