@@ -45,6 +45,7 @@ nav:
   - Overview: index.md
   - quick-start.md  # docs/hooks.py takes it from the README
   - concepts.md
+  - glossary.md
   - production.md
   - Guides:
       - guides/publish.md
