@@ -60,7 +60,6 @@ nav:
       - migrating.md
   - Operations:
       - operations/deployment.md
-      - operations/sizing.md
       - operations/cluster.md
       - operations/failures.md
       - operations/proxies.md
@@ -69,7 +68,6 @@ nav:
       - operations/security.md
       - operations/roles.md
       - operations/tokens.md
-      - operations/security-changes.md
       - operations/monitoring.md
       - operations/console.md
       - operations/upgrading.md
@@ -100,8 +98,6 @@ nav:
       - reference/clients.md
       - reference/clusters.md
       - reference/stored-data.md
-      - reference/security.md
-      - reference/policy-files.md
       - reference/group-protocol.md
       - reference/queue-protocol.md
       - reference/backup-format.md

@@ -296,7 +296,10 @@ def bench_section() -> Iterator[str]:
     yield table(
         ("workload", "measures"), ((f"`{each.dest}`", each.help) for each in workloads._choices_actions)
     )
-    yield "These are the flags of `mixed`, which [measures a cluster](../operations/sizing.md):"
+    yield (
+        "These are the flags of `mixed`, which "
+        "[measures a cluster](../operations/deployment.md#measure-a-cluster):"
+    )
     yield table(("flag", "description"), argument_rows(workloads.choices["mixed"]))
 
 

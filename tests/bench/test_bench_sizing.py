@@ -326,7 +326,7 @@ def test_only_loopback_servers_imply_a_local_nats():
 
 
 def test_grants_of_the_manual_are_sufficient(tmp_path):
-    manual = (Path(__file__).parents[2] / "docs/operations/sizing.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/operations/deployment.md").read_text()
     with granting_server(tmp_path) as granting:
         client = granting.client(*re.findall(r"liftbridge grant bench (\w+) '(.*)'", manual))
         arguments = [*SMALL, "--server", granting.server.address, *granting.flags(client)]

@@ -11,7 +11,7 @@ from liftbridge.admin.health import findings_of
 from liftbridge.broker.config import load
 from liftbridge.broker.config.shared_settings import shared_settings
 
-MANUAL = Path(__file__).parents[2] / "docs" / "operations" / "security-changes.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "operations" / "cluster.md"
 OLD, NEW = "the old secret of the cluster", "the new secret of the cluster"
 
 

@@ -48,7 +48,7 @@ tls:
   existingSecret: ""
 
 # What servers still accept while TLS is turned on or off, or the cluster secret changes. Each of these takes two
-# upgrades (docs/operations/security-changes.md).
+# upgrades (docs/operations/security.md).
 transition:
   acceptPlaintext: false
   # The name of the Secret that had the cluster secret before.

@@ -20,7 +20,7 @@ from liftbridge.protocol.names import CLUSTER_SERVICE
 
 SERVICE = api_pb2.DESCRIPTOR.services_by_name["API"]
 QUEUES = queue_pb2.DESCRIPTOR.services_by_name["Queue"]
-DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "policy-files.md"
+DOCUMENT = Path(__file__).parents[3] / "docs" / "migrating.md"
 
 
 def call(method: str, name: str = "joe") -> CallContext:

@@ -185,7 +185,7 @@ def test_renewal_by_root_leaves_certificates_that_the_servers_can_read(run, out)
 
 
 def test_renewal_can_move_to_another_ca(run, out, tmp_path):
-    """As docs/operations/security-changes.md describes it."""
+    """As docs/operations/security.md describes it."""
     run("init", "a")
     run("init", "a", out=tmp_path / "new")
     new = (tmp_path / "new/admin/ca.pem").read_text()

@@ -21,7 +21,7 @@ from servers import NO_FAILOVER, Servers, until
 
 from liftbridge.client import sync
 
-MANUAL = Path(__file__).parents[3] / "docs" / "operations" / "security-changes.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "operations" / "security.md"
 STREAM = "orders"
 
 
@@ -42,8 +42,8 @@ class Cluster(Servers):
         super().__init__(directory, 3, NO_FAILOVER | {"cursors.stream.partitions": 1} | (settings or {}))
 
     def printed(self):
-        """Return the settings of each YAML block of the manual, with dotted keys."""
-        texts = [each.text for each in blocks(MANUAL) if each.kind == "yaml"]
+        """Return the settings of each transition in the manual, with dotted keys."""
+        texts = [each.text for each in blocks(MANUAL) if each.kind == "yaml" and "transition:" in each.text]
         nested = [
             yaml.safe_load(text.replace("/etc/liftbridge", str(self.files.directory))) for text in texts
         ]
@@ -142,7 +142,7 @@ def test_security_is_turned_on_and_the_secret_is_changed_under_load(tmp_path):
         with application.running(tls=False):
             roll(turn_on, False)
             said = cluster.status(tls=True).out
-            (printed,) = (each.text for each in blocks(MANUAL) if "$ liftbridge cluster status" in each.text)
+            (printed,) = (each.text for each in blocks(MANUAL) if "is needed by" in each.text)
             lines = re.findall(r".*still accepted.*", printed.replace("s1, s2 and s3", "s0, s1 and s2"))
             assert len(lines) == 2 and all(line in said for line in lines), said
             assert "transition.accept.plaintext is needed by" in said

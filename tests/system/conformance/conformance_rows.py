@@ -708,7 +708,7 @@ OPERATIONS = _area(
         "`SetCursor` needs no permission for `__cursors`, because only servers publish there. "
         "`CreateStream` also checks the NATS subject. Using the "
         "cursors of a group needs the permission `JoinConsumerGroup` for that group. `PublishAsync` ends "
-        "with `UNAUTHENTICATED` when its [token](../operations/security.md#tokens) has expired.",
+        "with `UNAUTHENTICATED` when its [token](../operations/tokens.md) has expired.",
     ),
     (
         "ACL reload",
@@ -871,7 +871,7 @@ REFUSED = (
         "policy line that can never apply. Or a required one is missing: the CA of client certificates, or "
         "the secret of a cluster with authorization.",
         "The server would be open while its configuration looks closed, so it "
-        "[refuses to start](security.md#settings-that-are-refused).",
+        "[refuses to start](../operations/security.md).",
     ),
     (
         "A gRPC call uses a compression other than gzip or zstd.",

@@ -190,6 +190,7 @@ def test_documented_configurations_load(tmp_path, page):
     for number, block in enumerate(blocks(ROOT / page)):
         if block.kind == "yaml":
             (tmp_path / "cluster-secret").write_text("a secret of a cluster\n")
+            (tmp_path / "cluster-secret-2").write_text("the next secret of a cluster\n")
             file = tmp_path / f"{number}.yaml"
             file.write_text(block.text.replace("/etc/liftbridge", str(tmp_path)))
             load(str(file), {}, {name: text for name, text in os.environ.items() if "LIFTBRIDGE" not in name})

@@ -67,7 +67,7 @@ pod never becomes ready. The pods themselves are looked up, because the previous
 {{- $name := include "liftbridge.name" . }}
 {{- $transition := .Values.transition | default dict }}
 {{- $secret := include "liftbridge.clusterSecret" . }}
-{{- $manual := "(see docs/operations/security-changes.md)" }}
+{{- $manual := "(see docs/operations/security.md)" }}
 {{- if eq $secret ($transition.oldSecret | default "") }}
 {{- fail (printf "transition.oldSecret: %s is the current cluster secret; remove this value, or set clusterSecret.existingSecret to a new one" $secret) }}
 {{- end }}

@@ -11,7 +11,7 @@ the release has, because the change would lock out its clients.
 {{- if kindIs "bool" .Values.secure }}
 {{- $is = .Values.secure }}
 {{- if and $old (ne $is $was) (not .Values.upgradeWhileDown) }}
-{{- fail (printf "secure=%t locks out the clients of this release, and its old and new pods cannot connect to each other. Remove the value, or accept an outage with --set upgradeWhileDown=true and then delete all pods (see docs/operations/security-changes.md)" $is) }}
+{{- fail (printf "secure=%t locks out the clients of this release, and its old and new pods cannot connect to each other. Remove the value, or accept an outage with --set upgradeWhileDown=true and then delete all pods (see docs/operations/security.md)" $is) }}
 {{- end }}
 {{- else if and (not $old) (not (include "liftbridge.clusterSecretText" .)) }}
 {{- fail "clusterSecret.existingSecret cannot be read, as when Argo CD renders the chart, so it is unknown whether the release exists. Set secure=false for a release from before 0.10.0, and secure=true for a new one" }}

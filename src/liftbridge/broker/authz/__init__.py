@@ -11,7 +11,9 @@
 - `listings.py` limits the calls that name no stream to the streams of the client.
 - `access.py` is the service that starts and reloads all of this.
 
-docs/reference/policy-files.md explains why the files are not evaluated by Casbin itself.
+The server has its own evaluator, because Casbin's Python port is slow and reports a mistake only when it
+decides on a call. The evaluator differs from that port in two ways: `regexMatch` matches anywhere in the
+name, and `keyMatch2` and `keyMatch3` always have to match the whole name.
 """
 
 from liftbridge.broker.authz.audit import AuditLog

@@ -2,7 +2,7 @@
 
 The handler of an RPC is the method of the same name in one of the servicers in `broker/api`. `roles.py` has
 the roles of each. Tests compare the table with the `.proto` files, the Python client and
-docs/reference/policy-files.md. CONTRIBUTING.md lists the steps for adding an RPC.
+docs/migrating.md. CONTRIBUTING.md lists the steps for adding an RPC.
 
 The actions have the same names as in the original server, so its policies keep their meaning. The RPCs for
 operators are new: their actions are generally named after the methods, and their resource is `*` or the

@@ -21,7 +21,7 @@ _CERTIFICATES = "tls.client.auth.enabled"
 
 ADD_SECRET = (
     "with authorization, a cluster needs clustering.secret, because a server that joins can read every "  # noqa: S105
-    "stream. Give all servers the same secret; docs/operations/security-changes.md shows how to add one to a "
+    "stream. Give all servers the same secret; docs/operations/security.md shows how to add one to a "
     "running cluster"
 )
 
