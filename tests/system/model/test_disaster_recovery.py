@@ -134,6 +134,6 @@ def test_application_continues_after_the_loss_of_its_cluster(tmp_path, monkeypat
     letters = [int(line) for line in printed.splitlines() if line.isdigit()]
     assert set(range(7, 2 * ORDERS, 20)) <= set(letters)
     assert {letters.count(order) for order in range(7, ORDERS - 20, 20)} == {1}
-    segments = list(tmp_path.glob("standby/**/streams/*/*/*.log"))
+    segments = list(tmp_path.glob("second/**/streams/*/*/*.log"))
     assert segments
     assert not any(b"Nats-Msg-Id" in each.read_bytes() for each in segments), "the stream is encrypted"
