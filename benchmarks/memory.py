@@ -57,7 +57,7 @@ _sources = (str(IPv4Address("127.1.0.1") + number) for number in itertools.count
 
 
 def formula(scale: int, *, forwards: bool) -> int:
-    """Return the bytes that docs/reference/clusters.md allows one of the two servers."""
+    """Return the bytes that docs/operations/deployment.md allows one of the two servers."""
     subscriptions = scale * READERS * LOGS
     histories = scale * HISTORIES
     relayed = subscriptions // 2 + histories

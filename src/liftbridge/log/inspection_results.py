@@ -19,7 +19,7 @@ class InspectionFinding:
     """A deviation from a valid log.
 
     Attributes:
-        kind: a stable name for programs. docs/reference/stored-data.md lists them.
+        kind: a stable name for programs. docs/operations/log-files.md lists them.
         damage: whether something that was written is missing or has changed. Otherwise the finding
             is only a warning.
         text, advice: a description and a remedy, for people.

@@ -323,7 +323,7 @@ def test_json_output_of_subscribe_can_be_published(shared, stubs):
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        ("{", "docs/reference/clients.md"),
+        ("{", "docs/guides/command-line.md"),
         ("[1]", "not a JSON object"),
         ("{}", "there is no value"),
         ('{"value": 1}', "value must be a string"),
@@ -332,8 +332,8 @@ def test_json_output_of_subscribe_can_be_published(shared, stubs):
         ('{"value": "x", "partition": -1}', "not a partition number"),
         ('{"value": "x", "headers": {"a": 1}}', "header 'a'"),
         ('{"value": "x", "headers": []}', "headers must be an object"),
-        ('{"value": "\\ud800"}', "docs/reference/clients.md"),
-        ("[" * 100_000, "docs/reference/clients.md"),
+        ('{"value": "\\ud800"}', "docs/guides/command-line.md"),
+        ("[" * 100_000, "docs/guides/command-line.md"),
     ],
 )
 def test_invalid_json_message_is_rejected(shared, stubs, tmp_path, line, text):

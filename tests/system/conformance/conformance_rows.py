@@ -69,7 +69,8 @@ STREAMS = _area(
         "1.0",
         "Two streams have the same subject, and both store a NATS message that is published to it.",
         "",
-        "The streams can store gRPC messages [in different orders](messaging.md#order-across-nats-and-grpc), "
+        "The streams can store gRPC messages "
+        "[in different orders](../guides/publish.md#order-across-nats-and-grpc), "
         "because each gets those of the other as copies after their commit.",
     ),
     (
@@ -251,7 +252,8 @@ PUBLISHING = _area(
         "",
         "Only an ack from the named stream or its group counts, whereas the original accepts one from any "
         "stream on the subject. The leader stores the message itself, regardless of subject mappings in NATS "
-        "and even while NATS is down. NATS gets a [copy](messaging.md#copies-for-nats) only after the "
+        "and even while NATS is down. NATS gets a "
+        "[copy](../guides/publish.md#copies-for-nats) only after the "
         "commit, and only if somebody may be listening. The copy has no `ackInbox`, `correlationId` or "
         "`ackPolicy`.",
     ),
@@ -285,7 +287,8 @@ PUBLISHING = _area(
         "records the subject, a call with a deadline fails with `DEADLINE_EXCEEDED`.",
         "",
         "NATS subscribers can get the message before the copy of an earlier `Publish`. Without an ack, a "
-        "later `Publish` can [overtake it](messaging.md#order-across-nats-and-grpc) if NATS needs more than "
+        "later `Publish` can [overtake it](../guides/publish.md#order-across-nats-and-grpc) "
+        "if NATS needs more than "
         "0.9 s to deliver it.",
     ),
     (

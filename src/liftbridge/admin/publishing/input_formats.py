@@ -251,7 +251,7 @@ class PublishInputReader:
             return _message_of(value, self._defaults)
         except ValueError as error:
             raise CommandError(
-                f"{where}: {error}; docs/reference/clients.md describes the format", ExitStatus.USAGE
+                f"{where}: {error}; docs/guides/command-line.md describes the format", ExitStatus.USAGE
             ) from error
 
 

@@ -1,7 +1,7 @@
 """Scales the defaults of the server's memory budgets to fit the limit of its container.
 
 The budgets get half of what the server itself leaves of the limit. The other half is for partitions,
-connections, keys and the page cache. docs/reference/clusters.md has the formula.
+connections, keys and the page cache. docs/operations/deployment.md has the formula.
 
 Invariant: a budget that the user has set never changes, and no default grows.
 """
