@@ -10,6 +10,7 @@ theme:
   logo: images/icon.svg
   favicon: images/icon.svg
   features:
+    - content.tabs.link  # choosing a language selects it in all examples
     - navigation.footer
     - navigation.tabs
     - search.highlight
@@ -38,6 +39,8 @@ validation:
 markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences  # code blocks in lists
+  - pymdownx.tabbed:
+      alternate_style: true
   - toc:
       permalink: true
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # the anchors of GitHub

@@ -1,5 +1,7 @@
 """Generate the reference of the Python client, the commands, the configuration keys, errors and conditions.
 
+It also copies the examples in Go, Java and TypeScript from their programs into the guides.
+
 Usage: generate.py [--check]. With --check, nothing is written, and the exit status is 1 if a page is stale.
 
 The output must be the same on every supported Python version. Signatures and docstrings are therefore read
@@ -26,7 +28,8 @@ from liftbridge.cli import main as cli
 from liftbridge.protocol.conditions import Scope, conditions_of
 from liftbridge.protocol.reasons import ERROR_CLASSES, Reason
 
-REFERENCE = Path(__file__).parent / "reference"
+DOCS = Path(__file__).parent
+REFERENCE = DOCS / "reference"
 SOURCE = Path(__file__).parents[1] / "src"
 NOTICE = "<!-- Generated from the source by docs/generate.py. Do not edit; run `make docs`. -->"
 
@@ -373,6 +376,40 @@ def conditions_page() -> Iterator[str]:
     yield with_tables("conditions.md", tables)
 
 
+# The examples of the guides
+
+# By the name of the language, the tag of its code blocks and its program in examples/.
+EXAMPLE_PROGRAMS = {
+    "Go": ("go", "go/guides/main.go"),
+    "Java": ("java", "java/src/main/java/Guides.java"),
+    "TypeScript": ("ts", "typescript/guides.ts"),
+}
+EXAMPLE_IN_PROGRAM = re.compile(r"(?ms)^\s*// example: (\S+)\n(.*?)^\s*// end$")
+EXAMPLE_IN_PAGE = re.compile(r"(?ms)^(<!-- example: (\S+) -->\n).*?^(<!-- end of example -->)$")
+
+
+def guide_pages() -> dict[Path, str]:
+    """Return the guides with the current code of their examples. docs/hooks.py turns the blocks into tabs."""
+    blocks: dict[str, str] = {}
+    for language, (tag, file) in EXAMPLE_PROGRAMS.items():
+        program = (DOCS.parent / "examples" / file).read_text(encoding="utf-8")
+        for name, lines in EXAMPLE_IN_PROGRAM.findall(program):
+            code = textwrap.dedent(lines).expandtabs(4)
+            block = f"<details><summary>{language}</summary>\n\n```{tag}\n{code}```\n\n</details>\n"
+            blocks[name] = blocks.get(name, "") + block
+
+    def fill(place: re.Match[str]) -> str:
+        if place[2] not in blocks:
+            raise SystemExit(f"the example {place[2]} is in no program, or is twice in the guides")
+        return place[1] + blocks.pop(place[2]) + place[3]
+
+    guides = sorted(DOCS.glob("guides/*.md"))
+    pages = {path: EXAMPLE_IN_PAGE.sub(fill, path.read_text(encoding="utf-8")) for path in guides}
+    if blocks:
+        raise SystemExit(f"no guide shows these examples: {', '.join(blocks)}")
+    return pages
+
+
 def main() -> int:
     """Write or check the pages, and return the exit status."""
     pages = {
@@ -384,13 +421,13 @@ def main() -> int:
         "errors": errors_page(),
         "conditions": conditions_page(),
     }
+    texts = {REFERENCE / f"{name}.md": "\n\n".join(paragraphs) + "\n" for name, paragraphs in pages.items()}
     status = 0
-    for name, paragraphs in pages.items():
-        path, text = REFERENCE / f"{name}.md", "\n\n".join(paragraphs) + "\n"
+    for path, text in (texts | guide_pages()).items():
         if "--check" not in sys.argv:
             path.write_text(text, encoding="utf-8")
         elif not path.exists() or path.read_text(encoding="utf-8") != text:
-            print(f"docs/reference/{name}.md is stale; run `make docs`", file=sys.stderr)
+            print(f"docs/{path.relative_to(DOCS)} is stale; run `make docs`", file=sys.stderr)
             status = 1
     return status
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import textwrap
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,11 @@ ICON = ROOT / "src" / "liftbridge" / "console" / "static" / "icon.svg"
 QUICK_START = "quick-start.md"
 # Only long names get places to break, so that a column is never narrower than a short one.
 LONG_CODE = re.compile(r"(?<=<code>)[^<]{17,}")
+# A block of Python, followed by the same example in other languages as docs/generate.py writes it.
+EXAMPLE = re.compile(
+    r"(?ms)^(```python\n(?:(?!^```).)*```\n)\n<!-- example: \S+ -->\n(.*?)^<!-- end of example -->$"
+)
+OTHER_LANGUAGE = re.compile(r"(?s)<details><summary>(\w+)</summary>\n\n(.*?)\n</details>")
 
 
 def on_files(files: Files, config: Any) -> Files:
@@ -33,7 +39,10 @@ def on_files(files: Files, config: Any) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
-    """Make links relative to the page, and replace those to files outside the site with their paths."""
+    """Make links relative to the page, and replace those to files outside the site with their paths.
+
+    The languages of an example become tabs.
+    """
     location = DOCS / page.file.src_uri
     source = README if page.file.src_uri == QUICK_START else location
 
@@ -50,7 +59,13 @@ def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
         path = target.relative_to(ROOT).as_posix()
         return f"`{path}`" if path.endswith(link["text"].strip("`")) else f"{link['text']} (`{path}`)"
 
-    return LINK.sub(replace, markdown)
+    return EXAMPLE.sub(as_tabs, LINK.sub(replace, markdown))
+
+
+def as_tabs(example: re.Match[str]) -> str:
+    """Return an example with a tab for each language. GitHub has no tabs, and folds the languages instead."""
+    blocks = [("Python", example[1]), *OTHER_LANGUAGE.findall(example[2])]
+    return "\n".join(f'=== "{language}"\n\n{textwrap.indent(code, "    ")}' for language, code in blocks)
 
 
 def on_page_content(html: str, **_: Any) -> str:

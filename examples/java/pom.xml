@@ -16,6 +16,12 @@
       <artifactId>liftbridge-client</artifactId>
       <version>0.10.0</version>
     </dependency>
+    <!-- Only the example of tracing in Guides.java needs this. -->
+    <dependency>
+      <groupId>io.opentelemetry</groupId>
+      <artifactId>opentelemetry-api</artifactId>
+      <version>1.51.0</version>
+    </dependency>
   </dependencies>
 
   <build>

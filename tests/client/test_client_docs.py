@@ -126,7 +126,7 @@ def test_documented_worker_leaves_its_group_on_sigterm(tmp_path):
 
 
 def test_document_contains_the_expected_examples():
-    assert len(EXAMPLES) == 12
+    assert len(EXAMPLES) == 16
     # tests/system/clients/test_sinks.py runs sink.py, and publish/test_client_processor.py runs enrich.py
     # and totals.py.
     assert FILES.keys() == {*COMMANDS, "conftest.py", "enrich.py", "sink.py", "totals.py", "worker.py"}

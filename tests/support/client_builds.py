@@ -46,7 +46,7 @@ _REBUILD_LIBRARY = {
     "typescript": "npm run build",
 }
 _BUILD_EXAMPLE = {
-    "go": "go build -o orders . && go build -o sink ./sink",
+    "go": "go build -o orders . && go build -o sink ./sink && go build -o guides ./guides",
     "java": "mvn -q -B -f ../../sdk/java install -Dmaven.test.skip && mvn -q -B compile",
     "typescript": "npm ci --ignore-scripts && npm run build",
 }
@@ -206,6 +206,12 @@ def source_command(language, folder):
 def orders_command(language):
     """Return the command line of the example "orders"."""
     return _command(language, example(language), go="orders", java="Orders", typescript="dist/orders.js")
+
+
+def guides_command(language):
+    """Return the command line of the program that has the examples of the guides."""
+    built = example(language)
+    return _command(language, built, go="guides/guides", java="Guides", typescript="dist/guides.js")
 
 
 def regenerated_stubs(language, directory):
