@@ -1,4 +1,4 @@
-"""The buffer of a listener with its rules (`core/replication/standby.py`), fed by real sinks and logs."""
+"""The buffer of a standby with its rules (`core/replication/standby.py`), fed by real sinks and logs."""
 
 import random
 from collections import Counter, deque
@@ -10,7 +10,7 @@ from harness import run_command
 from receiver import Receiver
 
 from liftbridge._log import DeduplicationState
-from liftbridge.core.replication.standby import MAX_SKEW, USUAL_SKEW, ListenerState, interleave, without_newer
+from liftbridge.core.replication.standby import MAX_SKEW, USUAL_SKEW, StandbyState, interleave, without_newer
 from liftbridge.log import ReceivedBatches
 from liftbridge.native._wire import (
     KeyRouterSink,
@@ -29,20 +29,20 @@ def delivered(*values):
 
 
 class Pair:
-    """A leader and a listener."""
+    """A leader and a standby."""
 
     def __init__(self, directory):
         self.known = DeduplicationState()
         self.leader = Receiver(directory / "leader", deduplication=self.known)
-        self.listener = Receiver(directory / "listener")
+        self.follower = Receiver(directory / "standby")
         self.use(StandbyMemory(1 << 24))
 
     def use(self, memory):
-        self.buffer = self.listener.sink.standby = StandbyBuffer(memory)
-        self.state = ListenerState(self.buffer)
+        self.buffer = self.follower.sink.standby = StandbyBuffer(memory)
+        self.state = StandbyState(self.buffer)
 
     def hear(self, *values):
-        self.listener.receive(delivered(*values))
+        self.follower.receive(delivered(*values))
 
     def store(self, *values):
         return self.store_raw(delivered(*values))
@@ -74,7 +74,7 @@ def pair(tmp_path):
     pair = Pair(tmp_path)
     yield pair
     pair.leader.log.close()
-    pair.listener.log.close()
+    pair.follower.log.close()
 
 
 @pytest.mark.parametrize("kinds", [1, 3, 300])
@@ -103,10 +103,10 @@ def test_each_record_cancels_the_oldest_equal_message_until_it_is_truncated(pair
 
 @pytest.mark.parametrize("kinds", [1, 3, 10**12])
 @pytest.mark.parametrize("seed", range(8))
-def test_listener_that_begins_in_the_middle_loses_nothing(pair, kinds, seed):
+def test_standby_that_begins_in_the_middle_loses_nothing(pair, kinds, seed):
     """One message is published per tick, and each path has its own delay."""
     chance, tick = random.Random(seed), USUAL_SKEW / 10
-    to_leader, to_listener, subscribed = (chance.randrange(9) for _ in range(3))
+    to_leader, to_follower, subscribed = (chance.randrange(9) for _ in range(3))
     replication, end = chance.randrange(1, 30), chance.randrange(150, 200)
     sent = [b"%d" % chance.randrange(kinds) for _ in range(end)]
     on_the_way, stored = deque(), 0
@@ -116,12 +116,12 @@ def test_listener_that_begins_in_the_middle_loses_nothing(pair, kinds, seed):
         if len(on_the_way) > replication:
             pair.buffer.add_records(on_the_way.popleft())
             pair.state.commit(stored := stored + 1)
-        if now - to_listener >= 33 - to_leader + subscribed:
-            pair.hear(sent[now - to_listener])
+        if now - to_follower >= 33 - to_leader + subscribed:
+            pair.hear(sent[now - to_follower])
         if now >= 33 and now % 11 == 0:
             pair.state.sample(now * tick, now * tick)
             pair.state.checkpoint(now * tick, now * tick, pair.leader.log.next_offset, same_nats=False)
-    pair.hear(*sent[end - to_listener :])
+    pair.hear(*sent[end - to_follower :])
     assert pair.state.is_complete
     assert pair.held[stored - end :] == sent[stored:]
     assert len(pair.held) - (end - stored) <= (20 if kinds <= 3 else 0)
@@ -155,7 +155,7 @@ def test_messages_are_forgotten_only_after_a_committed_checkpoint_of_the_current
     assert (pair.held, pair.buffer.size) == ([], 0)
 
 
-def test_listener_that_has_missed_a_message_is_incomplete_until_it_has_aligned_again(pair):
+def test_standby_that_has_missed_a_message_is_incomplete_until_it_has_aligned_again(pair):
     pair.check(0, 1, 2)
     pair.replicate(b"on")
     pair.check(3, 3 + MAX_SKEW)
@@ -201,7 +201,7 @@ def test_envelopes_are_held_only_if_no_publisher_would_retry(pair, fields, is_he
 
 def share_subjects(pair, *, has_rival=False):
     """Tell both sinks whether a second stream acks the envelopes that name no stream."""
-    for receiver in (pair.leader, pair.listener):
+    for receiver in (pair.leader, pair.follower):
         receiver.sink.classifier.shares_envelope_acks = has_rival
 
 
@@ -247,21 +247,21 @@ def test_two_copies_of_a_message_match_although_its_kind_has_changed(pair, rule,
     share_subjects(pair, has_rival=True)
     for mode, is_awaited in zip(modes, (was_awaited, not was_awaited), strict=True):
         pair.buffer.mode = StandbyMode[f"STANDBY_{mode}"]
-        set_awaited(pair.listener.sink, rule, is_awaited)
+        set_awaited(pair.follower.sink, rule, is_awaited)
         pair.hear(with_inbox("a"))
         pair.buffer.truncate(1)  # this matches everything again
     pair.buffer.release(1)
-    assert (pair.buffer.size, pair.listener.log.next_offset) == (0, 0)
+    assert (pair.buffer.size, pair.follower.log.next_offset) == (0, 0)
 
 
 def test_message_that_has_become_awaited_finds_its_copy_among_equal_ones(pair):
     share_subjects(pair, has_rival=True)
     for held, recorded in (("abcd", "bd"), ("ef", "e")):
         pair.buffer.mode = StandbyMode.STANDBY_HOLD_ALL
-        set_awaited(pair.listener.sink, "second stream", False)
+        set_awaited(pair.follower.sink, "second stream", False)
         pair.hear(*map(with_inbox, held))
         pair.buffer.mode = StandbyMode.STANDBY_RECORD
-        set_awaited(pair.listener.sink, "second stream", True)
+        set_awaited(pair.follower.sink, "second stream", True)
         pair.hear(*map(with_inbox, recorded))
     assert pair.held == [*map(with_inbox, "acf")]
 
@@ -349,7 +349,7 @@ def with_headers(value, *lines):
     ],
 )
 def test_only_the_headers_of_nats_tracing_are_ignored(pair, heard, is_equal):
-    pair.listener.receive(with_headers(b"value", *heard))
+    pair.follower.receive(with_headers(b"value", *heard))
     pair.buffer.add_records(pair.store_raw(with_headers(b"value", b"a: 1", b"Nats-Trace-Hop: 1", b"b: 2")))
     assert (not pair.held) == is_equal
 
@@ -365,7 +365,7 @@ def test_coverage_advances_only_with_committed_checkpoints(pair):
 
 @pytest.mark.parametrize("kinds", [1, 3, 300])
 @pytest.mark.parametrize("seed", range(5))
-def test_awaited_messages_take_their_places_among_those_of_a_listener(pair, kinds, seed):
+def test_awaited_messages_take_their_places_among_those_of_a_standby(pair, kinds, seed):
     """The leader has missed the first messages, which may equal later ones."""
     chance = random.Random(seed)
     missed = [b"%d" % chance.randrange(kinds) for _ in range(chance.randrange(10))]

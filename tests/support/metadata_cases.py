@@ -311,7 +311,7 @@ of_members |= st.builds(
     ChangeSubscriptionsOperation, st.just("g"), consumers, st.integers(0, 5), some_names, some_names
 )
 of_groups = of_members | st.builds(ChangeMembersOperation, st.just("g"), _batches(of_members))
-# They fit the state when their turn comes, as far as names of brokers allow it.
+# They fit the state when their turn comes, as far as names of servers allow it.
 fitting = (of_brokers | of_replicas | of_groups).map(lambda operation: ("fitting", operation))
 
 histories = st.lists(
@@ -336,7 +336,7 @@ histories = st.lists(
     | fitting,
     max_size=20,
 )
-# As many brokers and replicas as there can be: most of this is accepted.
+# As many servers and replicas as there can be: most of this is accepted.
 cluster_histories = st.tuples(
     st.lists(registers, min_size=3, max_size=3, unique_by=lambda operation: operation.broker),
     st.lists(creates | of_partitions_by_name | balances | fitting, max_size=30),
@@ -377,7 +377,7 @@ def run(history: Sequence[Operation | str | tuple[str, Operation]]) -> list[tupl
 
 
 def fitted(state: ClusterState, operation: Operation) -> Operation:
-    """An operation on brokers, replicas or groups, so changed that it fits the state."""
+    """An operation on servers, replicas or groups, so changed that it fits the state."""
     if isinstance(operation, RegisterBrokerOperation | SetMaintenanceFlagOperation):
         return operation
     if isinstance(operation, ReplicaOperation):

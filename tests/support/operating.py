@@ -37,7 +37,7 @@ class Operator:
         return lambda **fields: call(request(**fields), timeout=TIMEOUT)
 
     def broker(self, name: str) -> Any:
-        """What the server says of a broker; None when it is not there."""
+        """What the server says of a server; None when it is not there."""
         return next((broker for broker in self.Status().brokers if broker.id == name), None)
 
     def wait_still(self) -> None:

@@ -66,7 +66,7 @@ async def create(cluster, **settings):
 async def flowing(cluster, *, pause=0.25, header=""):
     plain = await create(cluster)
     plain.start(pause, header=header)
-    await plain.wait_listeners()
+    await plain.wait_standbys()
     return plain
 
 
@@ -151,7 +151,7 @@ async def test_new_stream_is_known_on_every_nats_server_when_it_has_been_created
 
 
 @scenario
-async def test_new_leader_that_has_just_moved_reports_no_gap_if_its_listener_leaves(cluster):
+async def test_new_leader_that_has_just_moved_reports_no_gap_if_its_standby_leaves(cluster):
     def state_of_successor():
         with cluster.inside(FOLLOWER) as services:
             intakes = services[PartitionService].intakes.watched
@@ -164,7 +164,7 @@ async def test_new_leader_that_has_just_moved_reports_no_gap_if_its_listener_lea
         await until(lambda: state_of_successor() == [(IntakeState.LISTENING, True)])
     async with cluster.client() as client, trio.open_nursery() as tasks:
         tasks.start_soon(partial(client.cluster.elect, PLAIN, leader=FOLLOWER))
-        with within(5, "it fetches from a listener"):
+        with within(5, "it fetches from a standby"):
             while state_of_successor() != [(IntakeState.RECOVERING, False)]:
                 await trio.sleep(0.002)
         await servers.restart(cluster, "s1")
@@ -172,7 +172,7 @@ async def test_new_leader_that_has_just_moved_reports_no_gap_if_its_listener_lea
 
 
 @scenario
-async def test_leader_does_not_take_a_restarted_successor_for_a_listener(cluster):
+async def test_leader_does_not_take_a_restarted_successor_for_a_standby(cluster):
     plain = await create(cluster, partitions=3, key_from_subject=2)
     plain.start(0.15)
     for _ in range(2):
@@ -180,7 +180,7 @@ async def test_leader_does_not_take_a_restarted_successor_for_a_listener(cluster
         async with cluster.client() as client:
             for partition in range(3):
                 await client.cluster.elect(PLAIN, [partition], leader=FOLLOWER)
-        await plain.wait_listeners(6)
+        await plain.wait_standbys(6)
         await trio.sleep(1)
         await restart_in_turn(cluster, (LEADER, "s1", FOLLOWER))
     await expect_no_loss(cluster, plain)
@@ -268,7 +268,7 @@ async def test_nats_server_fails_together_with_a_server(cluster, fault, own_faul
 
 
 @scenario
-async def test_gap_includes_what_only_listeners_had_before_they_lost_nats(cluster):
+async def test_gap_includes_what_only_standbys_had_before_they_lost_nats(cluster):
     """A NATS server that restarts has no route to a frozen one, so the leader misses its messages."""
     plain = await flowing(cluster)
     nats = cluster.nats_cluster
@@ -382,7 +382,7 @@ async def test_audit_keeps_what_another_stream_acks_while_its_leader_dies(cluste
 async def test_leader_of_still_empty_partitions_dies(cluster):
     plain = await create(cluster, partitions=6, key_from_subject=2)
     await plain.send(b"first-0")
-    await plain.wait_listeners(12)
+    await plain.wait_standbys(12)
     cluster.kill(LEADER)
     sent = [b"first-0"]
     for number in range(120):
@@ -465,7 +465,7 @@ async def test_leaders_take_precedence_at_the_subscription_limit(cluster):
     for name in names:
         assert await plain.stored(stream=name) == [b"first", b"second"], name
     cluster.nats_cluster.max_subscriptions = math.inf
-    await plain.wait_listeners(len(names))
+    await plain.wait_standbys(len(names))
     assert not await has_notice()
 
 
@@ -545,7 +545,7 @@ async def test_series_of_faults(cluster, faults):
         await plain.create(client, world.choices.choice(cluster.names), AUDIT)
     header = world.choices.choice(("", "", TRACEPARENT))
     plain.start(world.choices.choice((0.15, 0.5)), header=header, during_faults=is_overlapping)
-    await plain.wait_listeners(2 * (partitions + 1))
+    await plain.wait_standbys(2 * (partitions + 1))
     for _ in range(3):
         await (overlapping_episode if is_overlapping else separate_episode)(cluster)
     await recover(cluster)

@@ -51,7 +51,7 @@ async def create_plain(cluster, size):
 async def start_plain_messages(cluster, plain):
     plain.start(0.2, during_faults=True)
     await trio.sleep(1)
-    await plain.wait_listeners(len(cluster.names) - 1)
+    await plain.wait_standbys(len(cluster.names) - 1)
 
 
 @asynccontextmanager
@@ -280,11 +280,11 @@ async def test_gap_covers_the_outage_although_the_log_has_grown(cluster, size, l
 
 
 @pytest.mark.sample
-@pytest.mark.parametrize("listeners", ["on", "off"])
+@pytest.mark.parametrize("standbys", ["on", "off"])
 @pytest.mark.parametrize("how", ["refused", "silent"])
 @scenario
-async def test_lone_leader_acks_calls_until_it_has_handed_over(cluster, how, listeners):
-    await servers.form_quiet(cluster, {"nats.standby.max.bytes": 0} if listeners == "off" else None)
+async def test_lone_leader_acks_calls_until_it_has_handed_over(cluster, how, standbys):
+    await servers.form_quiet(cluster, {"nats.standby.max.bytes": 0} if standbys == "off" else None)
     plain = PlainStream(cluster)
     async with cluster.client("s1") as client:
         await plain.create(client, "s3")
@@ -299,4 +299,4 @@ async def test_lone_leader_acks_calls_until_it_has_handed_over(cluster, how, lis
             with within(10, "another server leads"):
                 await until(has_moved)
             await trio.sleep(2)
-    assert await plain.finish(allow_gaps=listeners == "off") == []
+    assert await plain.finish(allow_gaps=standbys == "off") == []

@@ -99,7 +99,7 @@ async def negative_acks(nats, values):
 
 @pytest.mark.parametrize("second_stream", ["known", "unknown-to-the-leader"])
 @scenario
-async def test_message_that_a_listener_holds_gets_no_definite_refusal(cluster, second_stream):
+async def test_message_that_a_standby_holds_gets_no_definite_refusal(cluster, second_stream):
     await cluster.form()
     leader = await prepare(cluster, "other")
     async with (
@@ -124,7 +124,7 @@ async def test_message_that_a_listener_holds_gets_no_definite_refusal(cluster, s
 
 
 @scenario
-async def test_full_leader_without_listeners_refuses_definitely(cluster):
+async def test_full_leader_without_standbys_refuses_definitely(cluster):
     await cluster.form()
     leader = await prepare(cluster, "other")
     async with nats_subscriber(cluster, "acks") as nats:

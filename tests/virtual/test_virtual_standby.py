@@ -26,14 +26,14 @@ async def listening(cluster, **settings):
     """Return a stream whose followers listen, and which has the message `first`."""
     plain = await create(cluster, **settings)
     await plain.send(b"first")
-    await plain.wait_listeners()
+    await plain.wait_standbys()
     return plain
 
 
 async def flowing(cluster, config=None, *, pause=0.05, values=None, **settings):
     plain = await create(cluster, config, **settings)
     plain.start(pause, values)
-    await plain.wait_listeners(settings.get("replication_factor", 3) - 1)
+    await plain.wait_standbys(settings.get("replication_factor", 3) - 1)
     return plain
 
 
@@ -97,35 +97,35 @@ async def test_any_follower_may_be_elected_if_one_has_listened(cluster, deaf):
 
 @pytest.mark.sample
 @pytest.mark.parametrize("fault", ["pause", "cut-from-servers"])
-@pytest.mark.parametrize("listener", ["s1", "s3"])
+@pytest.mark.parametrize("standby", ["s1", "s3"])
 @scenario
-async def test_leader_waits_for_the_only_listener_while_that_is_in_sync(cluster, fault, listener):
+async def test_leader_waits_for_the_only_standby_while_that_is_in_sync(cluster, fault, standby):
     plain = await flowing(cluster)
-    FAULTS[fault].begin(cluster, listener)
-    for name in cluster.others(listener):
+    FAULTS[fault].begin(cluster, standby)
+    for name in cluster.others(standby):
         cluster.lose_nats(name)
     await trio.sleep(0.2)
     cluster.network.heal(cluster.nats)
     await trio.sleep(1.8)
-    FAULTS[fault].end(cluster, listener)
+    FAULTS[fault].end(cluster, standby)
     await wait_healthy(cluster)
     assert await plain.finish() == []
 
 
-@pytest.mark.parametrize("listener", ["out-of-sync", "in-sync"])
+@pytest.mark.parametrize("standby", ["out-of-sync", "in-sync"])
 @scenario
-async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absence(cluster, listener):
+async def test_standby_stores_nothing_that_the_leader_has_skipped_in_its_absence(cluster, standby):
     plain = await flowing(cluster)
     async with cluster.client() as client:
         await client.cluster.reassign([Move(PLAIN, 0, (LEADER, "s3"))])
     await trio.sleep(2)
-    cluster.network.cut("s3", *([LEADER] if listener == "in-sync" else cluster.others("s3")))
+    cluster.network.cut("s3", *([LEADER] if standby == "in-sync" else cluster.others("s3")))
     await trio.sleep(0.2)
     cluster.lose_nats(LEADER)
     await trio.sleep(0.2)
     cluster.network.heal(cluster.nats)
     await wait_line("no other replica was listening")
-    await trio.sleep(0 if listener == "in-sync" else FAILOVER)
+    await trio.sleep(0 if standby == "in-sync" else FAILOVER)
     newest, replicated = plain.sent[-10], trio.Event()
 
     def watch(target, data):
@@ -143,17 +143,17 @@ async def test_listener_stores_nothing_that_the_leader_has_skipped_in_its_absenc
     assert await plain.finish(allow_gaps=True) == []
 
 
-@pytest.mark.parametrize("listener", ["out-of-sync", "in-sync"])
+@pytest.mark.parametrize("standby", ["out-of-sync", "in-sync"])
 @scenario
-async def test_skipped_message_does_not_follow_a_later_acked_one(cluster, listener):
-    """No later plain message shows the listener that the log has gone past the one that it holds."""
+async def test_skipped_message_does_not_follow_a_later_acked_one(cluster, standby):
+    """No later plain message shows the standby that the log has gone past the one that it holds."""
     plain = await listening(cluster, nats_acks=True)
     async with cluster.client() as client:
         await client.cluster.reassign([Move(PLAIN, 0, (LEADER, "s3"))])
         await client.cluster.edit_stream(PLAIN, min_isr=1)
     await trio.sleep(2)
-    cluster.network.cut("s3", *([LEADER] if listener == "in-sync" else cluster.others("s3")))
-    await plain.send(b"second")  # a listener whose log lags cannot help, even through a detour
+    cluster.network.cut("s3", *([LEADER] if standby == "in-sync" else cluster.others("s3")))
+    await plain.send(b"second")  # a standby whose log lags cannot help, even through a detour
     await trio.sleep(0.2)
     cluster.lose_nats(LEADER)
     await plain.send(b"skipped")
@@ -302,10 +302,10 @@ async def test_transfer_keeps_the_order_if_the_leaders_hear_publishers_in_differ
     assert await plain.stored() == [b"first", b"b-1", b"a-1", b"b-2"]
 
 
-@pytest.mark.parametrize("listeners", ["on", "off"])
+@pytest.mark.parametrize("standbys", ["on", "off"])
 @scenario
-async def test_predecessor_loses_nats_during_a_transfer(cluster, listeners):
-    plain = await create(cluster, {"nats.standby.max.bytes": 0} if listeners == "off" else None)
+async def test_predecessor_loses_nats_during_a_transfer(cluster, standbys):
+    plain = await create(cluster, {"nats.standby.max.bytes": 0} if standbys == "off" else None)
     await plain.send(b"first")
     await trio.sleep(2)
     async with delayed_transfer(cluster):
@@ -313,8 +313,8 @@ async def test_predecessor_loses_nats_during_a_transfer(cluster, listeners):
         await trio.sleep(0.05)
         cluster.lose_nats(LEADER)
         await plain.send(b"missed")
-    assert await plain.stored() == [b"first", b"held", *[b"missed"] * (listeners == "on")]
-    assert len(plain.gaps) == (listeners == "off")
+    assert await plain.stored() == [b"first", b"held", *[b"missed"] * (standbys == "on")]
+    assert len(plain.gaps) == (standbys == "off")
 
 
 @scenario
@@ -363,7 +363,7 @@ async def test_refused_messages_do_not_return(cluster):
         await plain.send(b"readonly")
         await trio.sleep(0.1)
         await client.set_readonly(PLAIN, readonly=False)
-    await plain.wait_listeners()
+    await plain.wait_standbys()
     await plain.send(b"too early", header="Nats-Expected-Last-Sequence: 2")
     await plain.send(b"invalid", header="Nats-TTL: soon")
     await plain.send(b"second")
@@ -525,7 +525,7 @@ async def test_message_is_stored_once_if_its_kind_changes_during_a_transfer(clus
         if change == "off":
             await set_rule(client, rule, True)
         await plain.send(b"first")
-        await plain.wait_listeners()
+        await plain.wait_standbys()
         async with delayed_transfer(cluster), trio.open_nursery() as tasks:
             cluster.network.cut_one_way(LEADER, "s1")  # s1 waits for the held messages instead
             cluster.network.heal("s1", cluster.nats)

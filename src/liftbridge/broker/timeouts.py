@@ -25,12 +25,12 @@ class FailureDetectionTimeouts:
     """The timeouts of one server, in seconds.
 
     Attributes:
-        session: the controller fences a broker that has sent no heartbeat for this time.
+        session: the controller fences a server that has sent no heartbeat for this time.
         heartbeat_interval: the time between two heartbeats to the controller.
         lease: how long a leader may act after sending a heartbeat that the controller has confirmed. It is
             shorter than the minimum session timeout, to allow for clock drift.
         raft_tick: the resolution of the Raft clock.
-        raft_heartbeat_interval: the time between two messages of the Raft leader to a follower.
+        raft_heartbeat_interval: the time between two messages of the controller to a Raft follower.
     """
 
     session: float = MIN_SESSION_SECONDS
@@ -41,7 +41,7 @@ class FailureDetectionTimeouts:
 
     @property
     def heartbeat_response(self) -> float:
-        """How long a broker waits for the controller's response to a heartbeat."""
+        """How long a server waits for the controller's response to a heartbeat."""
         return self.session / 3
 
     @property

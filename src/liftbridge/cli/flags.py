@@ -1,6 +1,6 @@
 """The server's command line: `liftbridge [flags]`.
 
-Flags have the same syntax as in the original Go server, so existing scripts and test helpers keep working:
+Flags have the same syntax as in the original server, so existing scripts and test helpers keep working:
 long names with one or two dashes, one-letter aliases, and a value after a space or `=`. The result contains
 only the flags that were given, so a flag's default never overrides the configuration file.
 `liftbridge.broker.config.load` validates the values.

@@ -10,7 +10,7 @@
                 print(message.offset, message.value)
 
 Import all names from this package. `liftbridge.client.sync` offers the same API without `await`, and
-`liftbridge.client.taskiq` is a broker for taskiq. `errors`, `options` and `values` define the exceptions, the
+`liftbridge.client.taskiq` is a server for taskiq. `errors`, `options` and `values` define the exceptions, the
 settings and the data types. `lowlevel` and `arrow` are for the other packages of Liftbridge, and may change
 in any release. The other modules are private:
 

@@ -58,7 +58,7 @@ class Options:
     keepalive_interval: float = 5.0
     """How long a server may be silent while calls are open, before the client sends a PING.
 
-    Behind an HTTP/2 proxy, it is the interval of the heartbeats that subscriptions ask for. The original Go
+    Behind an HTTP/2 proxy, it is the interval of the heartbeats that subscriptions ask for. The original
     server closes connections that ping often, so it and such proxies are pinged at most every five minutes.
     """
     keepalive_timeout: float = 10.0

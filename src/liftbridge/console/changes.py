@@ -92,7 +92,7 @@ def _of_server(before: BrokerStatus, now: BrokerStatus) -> Iterator[ClusterChang
 
 
 def _of_addresses(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[ClusterChangeEvent]:
-    """Yield server changes from the metadata alone, which is all that the original Go server provides."""
+    """Yield server changes from the metadata alone, which is all that the original server provides."""
     old = before.metadata.brokers.keys()
     new = now.metadata.brokers.keys()
     for name in new - old:

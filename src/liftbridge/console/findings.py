@@ -65,7 +65,7 @@ def _stream_documents(partitions: Iterable[tuple[str, int]]) -> list[dict[str, o
 
 
 def _of_metadata(metadata: Metadata) -> Iterator[HealthFinding]:
-    """Derive findings from leaders and ISRs alone, for servers without a status call (the Go original)."""
+    """Derive findings from leaders and ISRs alone, for the original server, which has no status call."""
     every = [(name, each) for name, info in metadata.streams.items() for each in info.partitions.values()]
     offline = [(name, each.id) for name, each in every if not each.leader and not each.paused]
     if offline:

@@ -1,6 +1,6 @@
 """Takes a snapshot of the cluster, which all pages and all browsers share.
 
-The original Go server reports less information, and an authorization policy may deny some calls. Unavailable
+The original server reports less information, and an authorization policy may deny some calls. Unavailable
 values are None, and `missing` gives the reasons.
 
 Invariant: a count does not fall because a leader is silent, since that would look like a loss. Such a

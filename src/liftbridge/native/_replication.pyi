@@ -343,7 +343,7 @@ class ReplicaFetcherBase:
         self,
         server: PartitionReplicator,
         partition: ReplicaLog,
-        listener: NatsIntake,
+        intake: NatsIntake,
         machine: FollowerStateMachineBase,
     ) -> None: ...
     def receive(self, message: LeaderMessage, payload: bytes) -> None: ...

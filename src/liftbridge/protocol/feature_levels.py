@@ -24,7 +24,7 @@ class FeatureLevel(IntEnum):
     BASE = 0
 
     # Release 0.1.0.
-    MAINTENANCE = 1  # draining and removing brokers, adding and moving partitions
+    MAINTENANCE = 1  # draining and removing servers, adding and moving partitions
 
     # Release 0.2.0, which has two levels.
     LOG_COMPARISON = 2  # a replica that was down leads only after the logs have been compared
@@ -40,18 +40,18 @@ class FeatureLevel(IntEnum):
     NATS_ACKS = 4
     SEVERAL_SUBJECTS = 4
     MEMBER_INSTANCES = 4  # a consumer can replace a member with the same id
-    RETURNING_BROKERS = 4  # a removed broker can register again
+    RETURNING_BROKERS = 4  # a removed server can register again
 
     # Release 0.4.0.
     EXPLICIT_UPGRADE = 5  # only `FinishUpgradeOperation` raises the level, and directories have a format
     STREAM_STATE = 5  # mirrors copy the settings and the consumer state of their sources
     NATS_SUBJECTS = 5  # streams have the settings `nats_plain` and `nats_zero_suffix`
-    SHRINKING = 5  # removing a broker may shrink an internal stream below its minimum ISR
+    SHRINKING = 5  # removing a server may shrink an internal stream below its minimum ISR
 
     # Release 0.5.0.
     KEYED_STREAMS = 6
     ERASED_IDS = 6  # the metadata remembers the ids of erased messages
-    TOPOLOGY = 6  # the metadata has the machine and the fitness of each broker
+    TOPOLOGY = 6  # the metadata has the machine and the fitness of each server
 
     # Release 0.6.0.
     MANIFEST = 7  # every server keeps a manifest, and the cluster can give up lost offsets
@@ -66,12 +66,12 @@ class FeatureLevel(IntEnum):
 
     # Release 0.8.0.
     GROUPS = 9  # consumer groups have work timeouts, batched changes of members, and skipped messages
-    IMPAIRMENTS = 9  # a broker that is slow or cannot store messages leaves the in-sync replicas
+    IMPAIRMENTS = 9  # a server that is slow or cannot store messages leaves the in-sync replicas
 
     # Release 0.9.0.
     DURABILITY = 10  # streams have the setting `durability`
     ERASURE_HISTORY = 10  # a partition keeps all of its erasures, also those of keys that no replica has
-    IMPAIRED_TRANSFER = 10  # an impaired broker transfers its leaderships, so its registration moves none
+    IMPAIRED_TRANSFER = 10  # an impaired server transfers its leaderships, so its registration moves none
 
     # Release 0.10.0.
     SAFE_DEFAULTS = 11  # commits need a majority, new streams can grow, and no age limit is implied

@@ -2,7 +2,7 @@
 
 The configuration file, the environment and the command line use this module, so a text has the same meaning
 everywhere. Only a duration without a unit differs. It means nanoseconds in the configuration files of the
-original Go server, means seconds in `--timeout 5`, and is invalid elsewhere, so the
+original server, means seconds in `--timeout 5`, and is invalid elsewhere, so the
 caller specifies the unit.
 
 Invariants:

@@ -30,7 +30,7 @@ KEY = uuid.UUID(int=1), 0
 
 
 class Broker:
-    """One of two brokers, with connections to NATS and to the other one."""
+    """One of two servers, with connections to NATS and to the other one."""
 
     def __init__(self, controller, connection):
         self.connection = connection
@@ -65,7 +65,7 @@ class Broker:
 
 @asynccontextmanager
 async def two(tmp_path):
-    """Two brokers on one NATS server."""
+    """Two servers on one NATS server."""
     data = DataDirectory.open(tmp_path / "data", "a")
     controller = await MetadataController.start(data, namespace="ns", bootstrap=True, clock=time.time_ns)
     with Nats(tmp_path / "nats") as nats:

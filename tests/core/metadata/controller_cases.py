@@ -93,7 +93,7 @@ class Controlled:
     def state_positions(
         self, *names: str, lost: str = "", damaged: str = "", doubtful: str = "", **ends: tuple[int, int]
     ) -> None:
-        """Those brokers, or all, answer what they are asked; `ends`: last epoch and next offset."""
+        """Those servers, or all, answer what they are asked; `ends`: last epoch and next offset."""
         for name, questions in self.control.missing_log_ends().items():
             if not names or name in names:
                 epoch, end = ends.get(name, (1, 0))

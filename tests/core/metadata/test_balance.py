@@ -27,7 +27,7 @@ def broker(
 
 
 def stream(number: int, *replicas: str, **changes) -> StreamRecord:
-    """A stream with a partition for each text, whose letters are its brokers."""
+    """A stream with a partition for each text, whose letters are its servers."""
     partitions = tuple(
         PartitionRecord(place, tuple(held), tuple(held), held[0], 1, 1, **changes)
         for place, held in enumerate(replicas)

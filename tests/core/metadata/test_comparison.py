@@ -20,7 +20,7 @@ SESSION = 3.0
 
 
 def restarted(*, in_sync: str = "abc", **guarantees: int) -> Controlled:
-    """All brokers were restarted, and no partition has a leader."""
+    """All servers were restarted, and no partition has a leader."""
     cluster = Controlled(**guarantees)
     if "a" not in in_sync:
         cluster.apply(ChangeLeadersOperation((LeaderChange(STREAM, 0, cluster.partition.epoch, in_sync[0]),)))
@@ -178,7 +178,7 @@ def test_replica_outside_isr_does_not_replace_the_last_in_sync_one():
 
 
 def paused_and_restarted(name: str) -> Controlled:
-    """The partition is paused, and one of its brokers restarts within its session."""
+    """The partition is paused, and one of its servers restarts within its session."""
     cluster = Controlled("abcd")
     cluster.apply(PauseStreamOperation("orders", STREAM, (0,), False, 1))
     cluster.register(name)

@@ -219,7 +219,7 @@ def test_available_eligible_replica_leads():
 
 
 def lose_power(cluster: Controlled, *names: str) -> None:
-    """All brokers stop without a proof of their end; those come back."""
+    """All servers stop without a proof of their end; those come back."""
     cluster.up = set(names)
     for name in "abc":
         cluster.register(name, ShutdownKind.UNCLEAN)

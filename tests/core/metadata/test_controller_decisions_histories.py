@@ -1,6 +1,6 @@
 """Decisions of the controller in random histories of failures and delayed operations.
 
-- No broker with a heartbeat within the session time is fenced, unless it is leaving.
+- No server with a heartbeat within the session time is fenced, unless it is leaving.
 - What is on its way is never in contradiction: a fence and its opposite, two leaders for one partition, a
   leadership for somebody who is about to be fenced.
 - When it is calm again, each partition has a leader that is there, if anybody is there who may lead.
@@ -86,7 +86,7 @@ class Story(Controlled):
             self.control.record_outcome(operation, self.now)
 
     def answer(self) -> None:
-        """Live brokers report their positions, which do not change."""
+        """Live servers report their positions, which do not change."""
         for name in self.up:
             self.state_positions(name, **{name: (1 + len(name), ord(name))})
 
@@ -174,7 +174,7 @@ class Story(Controlled):
 
 
 def run_of(operation: Operation) -> tuple[str, int]:
-    """Which run of which broker it is about."""
+    """Which run of which server it is about."""
     return getattr(operation, "broker", ""), getattr(operation, "broker_epoch", 0)
 
 

@@ -16,7 +16,7 @@ def leaders(cluster: Controlled) -> list[str]:
     return [partition.leader for partition in cluster.state.stream("orders").partitions]
 
 
-# -- drained brokers
+# -- drained servers
 
 
 def test_leaderships_of_a_drained_broker_are_spread_evenly():

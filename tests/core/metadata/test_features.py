@@ -81,7 +81,7 @@ def test_removed_broker_returns_when_all_others_know_that():
 
 @pytest.mark.parametrize("instance", ["", "second"])
 def test_place_of_a_member_is_taken_only_when_every_broker_supports_it(instance):
-    """Other brokers refuse a second join, and their groups would differ from then on."""
+    """Other servers refuse a second join, and their groups would differ from then on."""
     state = cluster(a=4, b=3)
     apply(state, create("s", 1, partitions=(ReplicaPlacement(("a",), "a"),)))
     joined = apply(state, JoinGroupOperation("g", "c", ("s",), "a")).members["c"].joined

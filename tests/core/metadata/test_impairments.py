@@ -1,4 +1,4 @@
-"""What the registration and the transfers of an impaired broker do to its partitions."""
+"""What the registration and the transfers of an impaired server do to its partitions."""
 
 import itertools
 import uuid
@@ -26,7 +26,7 @@ NONE, NO_NATS, SLOW_NETWORK, SLOW_DISK, CANNOT_STORE = Impairment
 
 
 class Cluster:
-    """A stream with a replica on each broker, all of whose partitions are led by a."""
+    """A stream with a replica on each server, all of whose partitions are led by a."""
 
     def __init__(self, brokers="abc", *, partitions=1, min_isr=2, synced=True, level=FeatureLevel.CURRENT):
         self.level = level
@@ -58,7 +58,7 @@ class Cluster:
         return self.apply(RegisterBrokerOperation(name, run, feature_level=self.level, impairment=impairment))
 
     def step_aside(self, name, impairment):
-        """Register the impairment, and transfer the leaderships that this has left to the broker."""
+        """Register the impairment, and transfer the leaderships that this has left to the server."""
         self.register(name, impairment)
         if changes := successors(self.state, name, self.state.brokers, self.state.registry.impairment(name)):
             self.apply(ChangeLeadersOperation(tuple(changes)))
@@ -67,7 +67,7 @@ class Cluster:
         return is_needed(name, self.partition, self.guarantees, self.state.registry)
 
     def settle(self):
-        """Let the leader admit and the brokers step aside, until nothing changes. Fail if that never ends."""
+        """Let the leader admit and the servers step aside, until nothing changes. Fail if that never ends."""
         for _ in range(10):
             before = partition = self.partition
             members = [each for each in partition.replicas if each in partition.isr or self.needs(each)]

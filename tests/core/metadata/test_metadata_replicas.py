@@ -1,4 +1,4 @@
-"""Rules of the metadata for ISR, leaders and brokers."""
+"""Rules of the metadata for ISR, leaders and servers."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ STREAM = uuid.UUID(int=1)
 
 
 class Cluster:
-    """A state with brokers a, b, c, ... and one partition on a, b and c, led by a."""
+    """A state with servers a, b, c, ... and one partition on a, b and c, led by a."""
 
     def __init__(self, brokers: str = "abc", *, partitions: int = 1, zones=None, **guarantees) -> None:
         self.state = ClusterState()
@@ -228,7 +228,7 @@ def test_preferred_replica_is_elected_if_allowed():
 
 
 def test_broker_operation_takes_linear_time():
-    """It affects thousands of partitions, and all brokers wait for it."""
+    """It affects thousands of partitions, and all servers wait for it."""
 
     def cost(partitions: int) -> int:
         """Count the lines that run. The ids are copies, so that a search in C runs lines of `UUID.__eq__`."""
@@ -330,7 +330,7 @@ def test_restarted_leader_follows_and_joins_the_isr():
 
 
 def test_absent_replica_does_not_delay_complete_ones():
-    """All brokers died at once, so none was fenced."""
+    """All servers died at once, so none was fenced."""
     cluster = Cluster()
     for name in ("a", "b"):
         cluster.register(name)

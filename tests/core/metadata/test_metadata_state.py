@@ -207,7 +207,7 @@ def test_index_of_the_last_deletion_is_kept_per_name():
         deleted = state.applied_index
         assert copy_of(state).deletion_of("s") == state.deletion_of("s") == deleted
     state = replayed([create("s", 3), DeleteStreamOperation("s", uuid.UUID(int=3))], state)
-    assert state.deletion_of("s") == deleted  # an older broker has deleted it, and noted nothing
+    assert state.deletion_of("s") == deleted  # an older server has deleted it, and noted nothing
 
 
 def test_only_the_latest_deleted_names_are_kept(monkeypatch):

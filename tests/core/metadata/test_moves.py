@@ -279,7 +279,7 @@ def test_adding_partitions_leaves_other_streams():
     assert cluster.state.stream("other") is before
 
 
-# -- what the controller does about brokers that go, and about balance
+# -- what the controller does about servers that go, and about balance
 
 
 def next_one(cluster: Controlled, **own: int):
@@ -486,7 +486,7 @@ def test_internal_streams_get_replicas_on_new_brokers():
 
 
 def test_internal_streams_leave_a_removed_broker():
-    """Earlier releases refuse fewer replicas than the minimum ISR, so all brokers have to be upgraded."""
+    """Earlier releases refuse fewer replicas than the minimum ISR, so all servers have to be upgraded."""
     cluster = grown("a", "b", "c", min_isr=2)
     cluster.apply(DeleteStreamOperation("orders", STREAM))
     follow(cluster, 3)
@@ -530,7 +530,7 @@ def test_reassignment_is_refused_while_rebalancing_would_undo_it():
     assert placed_by_hand(cluster.state, [PlannedReplicaMove("orders", 0, ("d",))])
 
 
-# -- brokers that are down
+# -- servers that are down
 
 
 def kill(cluster: Controlled, *brokers: str) -> None:

@@ -17,7 +17,7 @@ SESSION = 3.0
 
 
 class Reported(Controlled):
-    """A partition on all brokers, led by a, and the reports about it."""
+    """A partition on all servers, led by a, and the reports about it."""
 
     def __init__(self, brokers: str = "abc", **guarantees) -> None:
         super().__init__(brokers, replicas=len(brokers), **guarantees)

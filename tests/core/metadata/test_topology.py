@@ -1,4 +1,4 @@
-"""Every way of placing replicas spreads them over zones and machines, and avoids unfit brokers."""
+"""Every way of placing replicas spreads them over zones and machines, and avoids unfit servers."""
 
 from __future__ import annotations
 

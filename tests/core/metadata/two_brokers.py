@@ -20,7 +20,7 @@ def apply(state, operation):
 
 
 def cluster(guarantees=DEFAULT_GUARANTEES, **settings):
-    """Two brokers that have a partition each, with a replica on both."""
+    """Two servers that have a partition each, with a replica on both."""
     state = ClusterState()
     for number, name in enumerate(("a", "b")):
         apply(state, RegisterBrokerOperation(name, uuid.UUID(int=number), feature_level=FeatureLevel.CURRENT))

@@ -56,7 +56,7 @@ def written(world: World, count: int = 10) -> None:
 
 
 def lead(world: World, name: str, *others: str) -> None:
-    """Make `name` the leader, and inform all brokers."""
+    """Make `name` the leader, and inform all servers."""
     assert world.transfer(name).refusal is None
     for each in (name, *others):
         world.learn(each)
@@ -199,7 +199,7 @@ def test_r04_replaced_disk_is_detected_despite_a_clean_registration():
 
 
 def test_committed_records_survive_a_crash_of_all_brokers():
-    """This holds for each leader and each broker that stays down, without an unclean election."""
+    """This holds for each leader and each server that stays down, without an unclean election."""
     for leader in BROKERS:
         for absent in BROKERS:
             world = World(min_isr=1, synced=True)

@@ -1,4 +1,4 @@
-"""When the files of a former replica may go. The broker `a` has the offsets 0 to 9."""
+"""When the files of a former replica may go. The server `a` has the offsets 0 to 9."""
 
 import uuid
 

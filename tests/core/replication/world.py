@@ -1,4 +1,4 @@
-"""The fixture of the scripted scenarios: three brokers with one partition, and logs in memory.
+"""The fixture of the scripted scenarios: three servers with one partition, and logs in memory.
 
 Every event is a call, also the delivery of a message. So a test decides what happens, and in which order.
 These invariants are checked at every step; docs/internals/replication.md explains their ids:
@@ -7,7 +7,7 @@ These invariants are checked at every step; docs/internals/replication.md explai
   unclean elections lose.
 - J-06: two replicas with a record of the same epoch at the same offset are equal up to there.
 - J-10: in an epoch nobody appends but its leader, and epochs never fall along a log (`ReplicaLog.store`).
-- J-11: a broker that is in sync has everything that is committed.
+- J-11: a server that is in sync has everything that is committed.
 - J-12: nothing is committed or acked by fewer than min ISR in-sync replicas.
 - J-13: a fenced fetch position changes nothing.
 - J-14: committed records are never truncated.
@@ -67,7 +67,7 @@ MAX_LAG = 10.0
 
 
 class Node:
-    """A broker: its log, and its role as leader or follower."""
+    """A server: its log, and its role as leader or follower."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -101,7 +101,7 @@ class World:
 
     Arguments:
         min_isr, synced, unclean: of the stream.
-        start: whether brokers are registered and know their roles.
+        start: whether servers are registered and know their roles.
     """
 
     def __init__(self, *, min_isr: int = 2, synced: bool = False, unclean: bool = False) -> None:
@@ -159,7 +159,7 @@ class World:
         }
 
     def start(self, name: str, ended: ShutdownKind = ShutdownKind.CLEAN, *, learn: bool = True) -> None:
-        """Start a broker. It registers and is fenced."""
+        """Start a server. It registers and is fenced."""
         node = self.nodes[name]
         run = uuid.UUID(int=next(self._incarnations))
         changed = self.apply(
@@ -176,11 +176,11 @@ class World:
         self.apply(UnfenceBrokerOperation(name, self.state.brokers[name].epoch))
 
     def fence(self, name: str) -> None:
-        """Fence a broker, as the controller does when the session ends."""
+        """Fence a server, as the controller does when the session ends."""
         self.apply(FenceBrokerOperation(name, self.state.brokers[name].epoch))
 
     def transfer(self, name: str, mode: ElectionMode = ElectionMode.CLEAN) -> PartitionChangeResult:
-        """Make a broker the leader."""
+        """Make a server the leader."""
         changed: ClusterOperationResult = self.apply(
             ChangeLeadersOperation((LeaderChange(STREAM, 0, self.partition.epoch, name, mode),))
         )
@@ -196,7 +196,7 @@ class World:
             assert self.transfer(best, ElectionMode.RECOVERED).refusal is None
 
     def learn(self, name: str) -> None:
-        """Tell a broker the present metadata, so that it takes its role."""
+        """Tell a server the present metadata, so that it takes its role."""
         node, partition = self.nodes[name], self.partition
         if not node.up:
             return
@@ -271,10 +271,10 @@ class World:
         self.check()
         return result
 
-    # -- brokers
+    # -- servers
 
     def crash(self, name: str, *, power: bool = False) -> None:
-        """Stop a broker. `power`: it also loses what its disk has not synced."""
+        """Stop a server. `power`: it also loses what its disk has not synced."""
         node = self.nodes[name]
         node.end_role()
         node.up = False
@@ -289,7 +289,7 @@ class World:
         node.high_watermark = min(node.high_watermark, node.log.next_offset - 1)
 
     def wipe(self, name: str) -> None:
-        """Replace the disk of a stopped broker by an empty one."""
+        """Replace the disk of a stopped server by an empty one."""
         self.nodes[name].log = ReplicaLog()
         self.nodes[name].high_watermark = -1
         self.doubtful.add(name)
@@ -422,7 +422,7 @@ class World:
     # -- until nothing happens any more
 
     def pump(self, *names: str) -> None:
-        """Send and deliver all messages between these brokers until nothing changes."""
+        """Send and deliver all messages between these servers until nothing changes."""
         names = names or BROKERS
         for _ in range(50):
             busy = self._deliver_all(names)
@@ -453,7 +453,7 @@ class World:
         return busy
 
     def stabilize(self) -> None:
-        """End all faults: all brokers run, reach each other, and have time to catch up."""
+        """End all faults: all servers run, reach each other, and have time to catch up."""
         for name, node in self.nodes.items():
             if not node.up:
                 self.start(

@@ -1,4 +1,4 @@
-"""A simulated machine with a process that runs a Raft core, as the Raft task of the broker does.
+"""A simulated machine with a process that runs a Raft core, as the Raft task of the server does.
 
 The process can be killed, lose power, pause, and lose its disk. After a lost disk it is a new node with an id
 of its own. The cluster knows which node runs on which machine.

@@ -86,7 +86,7 @@ class Load:
             thread.join()
 
 
-class Listeners:
+class NatsReceivers:
     """A NATS subscriber and a second stream on the subject of a stream."""
 
     def __init__(self, servers, nats, stream):
@@ -215,7 +215,7 @@ def test_rollback_loses_no_acked_message(tmp_path, stage, how):
         server.environment = old
     upgraded = servers.all[:2] if stage == "midway" else servers.all
     with servers, NatsClient(servers.nats_url()) as nats, contextlib.closing(Load(servers)) as load:
-        listeners = Listeners(servers, nats, "before")
+        receivers = NatsReceivers(servers, nats, "before")
         load.add("before")
         for server in upgraded:
             load.wait()
@@ -233,7 +233,7 @@ def test_rollback_loses_no_acked_message(tmp_path, stage, how):
                 next(consumer)
         status = Operator(servers[0]).Status().upgrade
         assert status.rollback_version == ("" if stage == "finished" else released.VERSION)
-        listeners.check(load.acked["before"])
+        receivers.check(load.acked["before"])
 
         if stage == "finished":
             stop(upgraded, how)
@@ -247,7 +247,7 @@ def test_rollback_loses_no_acked_message(tmp_path, stage, how):
                 start(group, old)
             load.check()
             if how == "stop":
-                listeners.check(load.acked["before"])
+                receivers.check(load.acked["before"])
             stop(servers.all, how)
 
         start(servers.all, {})

@@ -285,8 +285,8 @@ def test_jetstream_publishers_can_expect_the_last_sequence_of_a_subject(server, 
 
 def test_another_stream_on_the_subject_stores_every_message_of_an_append(server, api):
     name = create(api, keyed=ON)
-    with NatsClient(server.nats_url) as listener:
-        copies = listener.subscribe(name)
+    with NatsClient(server.nats_url) as subscriber:
+        copies = subscriber.subscribe(name)
         append(api, name, b"k", b"0")
         copies.get(timeout=TIMEOUT)  # or else the other stream could get this copy too
     other = create(api, subject=name)

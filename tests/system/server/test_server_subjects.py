@@ -96,8 +96,8 @@ def test_messages_of_the_direct_path_are_stored_once_and_reach_a_stream_that_add
     client.create_stream(s, [f"{s}.a", f"{s}.*"])
     client.create_stream(other)
     values = [b"%d" % number for number in range(40)]
-    with NatsClient(server.nats_url) as listener:
-        seen = listener.subscribe(f"{s}.a")
+    with NatsClient(server.nats_url) as subscriber:
+        seen = subscriber.subscribe(f"{s}.a")
         for value in values[:20]:
             publish(api, s, value)
         marked = [b"\xe2\x44" in seen.get(timeout=30).data[:10] for _ in range(20)]

@@ -105,7 +105,7 @@ class PlainStream:
         pages = "".join(map(self._cluster.metrics, filter(self._cluster.is_serving, self._cluster.names)))
         return sum(map(float, re.findall(rf"^liftbridge_{name} (\S+)$", pages, re.MULTILINE)))
 
-    async def wait_listeners(self, count: int = 2) -> None:
+    async def wait_standbys(self, count: int = 2) -> None:
         with within(10, f"{count} followers listen"):
             await until(lambda: self.gauge("standby_partitions") >= count)
 

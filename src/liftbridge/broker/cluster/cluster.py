@@ -80,7 +80,7 @@ class ClusterMember:
         peers: the connections to other servers. Their gRPC service must be available during startup.
         requests: sends requests to servers. Other services register their handlers with it.
         health: what this server has observed of itself, and the duties that follow.
-        lease: how long this broker may lead partitions without confirmation from the controller.
+        lease: how long this server may lead partitions without confirmation from the controller.
         timeouts: the timeouts derived from the session timeout.
         refill: why the local replicas may have been incomplete at startup. Empty if they were complete.
         removal: notices when this server no longer belongs to the cluster.
@@ -419,13 +419,13 @@ class ClusterMember:
         ]
 
     def other_live_brokers(self) -> list[str]:
-        """Return the other brokers that are not fenced or removed."""
+        """Return the other servers that are not fenced or removed."""
         brokers = self.controller.state.brokers.values()
         return [broker.id for broker in brokers if broker.alive and broker.id != self.controller.broker]
 
     @property
     def unreachable(self) -> dict[str, Exception]:
-        """The active brokers that cannot be reached at their advertised addresses, with the errors."""
+        """The active servers that cannot be reached at their advertised addresses, with the errors."""
         brokers = {} if self._controller is None else self._controller.state.brokers
         return {
             server_id: failure

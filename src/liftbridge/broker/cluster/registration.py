@@ -1,19 +1,19 @@
-"""Registers this broker in the metadata, at every start and whenever its record is lost.
+"""Registers this server in the metadata, at every start and whenever its record is lost.
 
-A registration identifies the process, states how the previous one ended, and lists the broker's addresses.
+A registration identifies the process, states how the previous one ended, and lists the server's addresses.
 The index of its log entry is the broker epoch, which distinguishes this process from earlier ones. The record
 can be lost when a cluster is restored from a copy, or when another process registers under the same id. The
-broker then registers again. It also repeats its registration, which keeps the epoch, when the record has the
+server then registers again. It also repeats its registration, which keeps the epoch, when the record has the
 wrong machine, fitness or impairment, and while it is impaired and could leave more ISRs.
 
 Invariants:
-- The record belongs to this process, or `epoch` is None. Without an epoch, the broker neither leads nor
+- The record belongs to this process, or `epoch` is None. Without an epoch, the server neither leads nor
   follows partitions.
 - `epoch` is also None until this server has applied `FeatureLevel.MINIMUM` (`minimum_level.py`).
 - No registration takes a leadership from this process, which has to hand over what it has acked.
 
-Some brokers can never register: those with a version that the cluster no longer supports, and those that were
-removed. They should stop, and `refusal_reason` has the reason. A removed broker may return with an empty data
+Some servers can never register: those with a version that the cluster no longer supports, and those that were
+removed. They should stop, and `refusal_reason` has the reason. A removed server may return with an empty data
 directory or replaced metadata.
 """
 
@@ -41,10 +41,10 @@ POLL_INTERVAL = 0.5
 
 
 class BrokerRegistrationTask:
-    """Registers this broker with `record`, and with the fitness and the impairment in `health`. Call `run`.
+    """Registers this server with `record`, and with the fitness and the impairment in `health`. Call `run`.
 
     Attributes:
-        refusal_reason: why this broker can never register, and the remedy. Empty while that is not known.
+        refusal_reason: why this server can never register, and the remedy. Empty while that is not known.
         wait_reason: why it is not registered yet. Empty when it is.
     """
 
@@ -59,7 +59,7 @@ class BrokerRegistrationTask:
         self._health = health
         self.refusal_reason = self.wait_reason = ""
         self._changed = Wakeup()
-        self._checked_index = 0  # up to which this broker is known to have no ISR to leave
+        self._checked_index = 0  # up to which this server is known to have no ISR to leave
 
     @property
     def epoch(self) -> int | None:
@@ -71,14 +71,14 @@ class BrokerRegistrationTask:
         return record.epoch if state.in_effect(FeatureLevel.MINIMUM) else None
 
     def update_soon(self) -> None:
-        """Compare the record with this broker's health now, instead of at the next poll."""
+        """Compare the record with this server's health now, instead of at the next poll."""
         self._changed.set()
 
     def _is_unfit(self) -> bool:
         return HealthState.UNFIT in self._health.states
 
     def is_impairment_pending(self) -> bool:
-        """Whether the record has another impairment than it should, or this broker could leave more ISRs."""
+        """Whether the record has another impairment than it should, or this server could leave more ISRs."""
         state = self._controller.state
         own = self._record.broker
         impairment = self._health.impairment
@@ -99,7 +99,7 @@ class BrokerRegistrationTask:
         return (record.machine, record.unfit) != (self._record.machine, self._is_unfit())
 
     async def run(self) -> None:
-        """Keep this broker registered until cancelled."""
+        """Keep this server registered until cancelled."""
         backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
             if self._needs_registration():

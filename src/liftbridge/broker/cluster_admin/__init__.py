@@ -6,6 +6,6 @@ its own (`core/metadata/controller_decisions.py`), even after a controller failo
 cancelled or repeated at any time. The handlers raise MetadataError if they refuse a request, with the code
 INTERNAL if there is no controller.
 
-Invariant: a broker that may lack committed messages becomes a leader only if the operator asks for an unclean
-election, or accepts the loss when removing a broker.
+Invariant: a server that may lack committed messages becomes a leader only if the operator asks for an unclean
+election, or accepts the loss when removing a server.
 """

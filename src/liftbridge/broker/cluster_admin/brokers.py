@@ -1,4 +1,4 @@
-"""Drains brokers, and removes them from the cluster.
+"""Drains servers, and removes them from the cluster.
 
 Tests: tests/system/clustering/test_draining.py, tests/virtual/test_virtual_broker_removal.py.
 """
@@ -27,9 +27,9 @@ class BrokerAdmin:
         self._elector = elector
 
     async def drain(self, broker: str, *, end: bool) -> None:
-        """Move all leaderships away from a broker or, with `end`, allow it to lead again.
+        """Move all leaderships away from a server or, with `end`, allow it to lead again.
 
-        Returns when the broker leads no partition that another one could lead, or after a timeout.
+        Returns when the server leads no partition that another one could lead, or after a timeout.
         """
         await self._controller.propose(
             SetMaintenanceFlagOperation(broker, BrokerMaintenanceFlag.DRAINED, end)
@@ -40,9 +40,9 @@ class BrokerAdmin:
             )
 
     async def remove(self, broker: str, *, end: bool, accept_loss: bool = False) -> Sequence[ElectedLeader]:
-        """Start removing a broker permanently or, with `end`, cancel its removal.
+        """Start removing a server permanently or, with `end`, cancel its removal.
 
-        With `accept_loss`, partitions without a complete replica on a running broker still get a leader: the
+        With `accept_loss`, partitions without a complete replica on a running server still get a leader: the
         most complete running replica, or else a new, empty one. Returns those partitions.
         """
         if end:
@@ -66,7 +66,7 @@ class BrokerAdmin:
         chosen: dict[PartitionKey, str] = {}
 
         def operation(state: ClusterState) -> ReassignPartitionsOperation | None:
-            # Check this before any messages are lost: the removal is refused if too few brokers remain.
+            # Check this before any messages are lost: the removal is refused if too few servers remain.
             if reason := lack_of_brokers(broker, state.streams.values(), state.registry):
                 raise refusal(broker, reason)
             stranded_partitions = stranded(broker, state.streams.values(), state.registry)
@@ -81,7 +81,7 @@ class BrokerAdmin:
 
 
 def _has_movable_leadership(state: ClusterState, broker: str) -> bool:
-    """Return whether a broker leads a partition that another broker could lead."""
+    """Return whether a server leads a partition that another server could lead."""
     return any(
         partition.leader == broker and any(map(state.registry.serves, partition.isr))
         for stream in state.streams.values()

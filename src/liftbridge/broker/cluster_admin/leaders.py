@@ -62,7 +62,7 @@ class LeaderElector:
     ) -> Sequence[ElectedLeader]:
         """Make `leader` the leader of partitions. If it is empty, each partition gets its preferred leader.
 
-        The broker also becomes the preferred leader, because the controller would otherwise move the
+        The server also becomes the preferred leader, because the controller would otherwise move the
         leadership back. An empty `stream` selects all partitions with a replica on `leader`, and empty
         `partitions` select the whole stream.
 
@@ -97,7 +97,7 @@ class LeaderElector:
     def _preference_moves(
         self, state: ClusterState, partitions: Iterable[PartitionKey], leader: str
     ) -> list[tuple[PlannedReplicaMove, ReplicaReassignment]]:
-        """Return the moves that make a broker the preferred leader of the partitions that it can lead."""
+        """Return the moves that make a server the preferred leader of the partitions that it can lead."""
         moves = []
         for where in partitions:
             stream = state.stream_by_id(where[0])
@@ -173,7 +173,7 @@ class LeaderElector:
     def _why_not_eligible(self, where: PartitionKey, leader: str) -> str:
         """Return why `leader` cannot lead a partition without data loss, or "" if it can.
 
-        If `leader` is empty, return why no broker can.
+        If `leader` is empty, return why no server can.
         """
         partition = self._partition(where)
         registry = self._controller.state.registry

@@ -1,4 +1,4 @@
-"""Moves replicas between brokers: by hand, to change a replication factor, or to rebalance the cluster.
+"""Moves replicas between servers: by hand, to change a replication factor, or to rebalance the cluster.
 
 Tests: tests/system/clustering/test_reassignment.py.
 """

@@ -1,6 +1,6 @@
 """Finds the identity of a server in its metadata, when the identity file is missing or damaged.
 
-The journal names the Raft node that wrote it. A broker registers together with its node, so the registration
+The journal names the Raft node that wrote it. A server registers together with its node, so the registration
 of that node has the server id. With any other id, the server could not use its own replicas.
 
 Invariant: the result is never a guess. An unreadable journal is an error. A node that never registered has no

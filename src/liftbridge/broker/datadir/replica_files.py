@@ -49,7 +49,7 @@ class ReplicaDirectoryManager:
     def clean_up(self, streams: Mapping[str, StreamRecord], deleted: Collection[str]) -> list[PartitionKey]:
         """Delete the directories of deleted streams, and the manifest's entries of logs that are not needed.
 
-        Returns the partitions that are no longer assigned to this broker but still have files here.
+        Returns the partitions that are no longer assigned to this server but still have files here.
 
         Arguments:
             streams: all streams by UUID.

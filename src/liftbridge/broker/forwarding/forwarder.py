@@ -1,4 +1,4 @@
-"""Serves a call here if possible, and otherwise relays it to the responsible server.
+"""Serves a call here if possible, and otherwise forwards it to the responsible server.
 
 `relay.py` passes the responses on, with back-pressure to the responsible server. Deadlines and cancellations
 are propagated.
@@ -57,7 +57,7 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Message | EncodedGrpc
 
 
 class RpcForwarder:
-    """The dispatcher that serves a call locally or relays it to the responsible server.
+    """The dispatcher that serves a call locally or forwards it to the responsible server.
 
     `servers_at` returns the servers that are advertised under an address. Methods raise RpcFailedError and
     the errors of the local handler.
@@ -103,7 +103,7 @@ class RpcForwarder:
         local: Callable[[], Awaitable[None]],
         partition: Hashable,
     ) -> None:
-        """Serve a subscription with `local`, or relay it from the responsible server."""
+        """Serve a subscription with `local`, or forward it to the responsible server."""
 
         async def relay(call: ForwardedCall) -> None:
             with self.go_subscriptions.forwarding(request), ResponseRelay(request, call) as responses:
@@ -125,10 +125,10 @@ class RpcForwarder:
         later: AsyncIterator[EncodedGrpcMessages],
         local: Callable[[], Awaitable[None]],
     ) -> None:
-        """Serve a bidirectional call with `local`, or relay it to the responsible server.
+        """Serve a bidirectional call with `local`, or forward it to the responsible server.
 
         `later` yields the requests after the first. `local` must not consume any of them if it raises
-        WrongServerError, because they still have to be relayed.
+        WrongServerError, because they still have to be forwarded.
         """
         await self._serve(
             self.identify(request), request, local, partial(_relay_bidirectional, request, first, later)

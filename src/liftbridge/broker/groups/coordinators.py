@@ -46,7 +46,7 @@ class CoordinatorElection:
 
     @property
     def _brokers(self) -> Sequence[str]:
-        # If all brokers are drained, fall back to this one, because a group needs a coordinator.
+        # If all servers are drained, fall back to this one, because a group needs a coordinator.
         return self._controller.catalog.serving_brokers or [self._controller.broker]
 
     def choose(self) -> str:

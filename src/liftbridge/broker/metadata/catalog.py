@@ -46,7 +46,7 @@ class CatalogConfig:
         stream_defaults: the defaults that new streams store (`stored_defaults`).
         guarantees_of: returns the guarantees of a stream with the given settings, under this server's
             configuration.
-        is_reachable: whether a broker is reachable now.
+        is_reachable: whether a server is reachable now.
     """
 
     namespace: str
@@ -201,10 +201,10 @@ class StreamCatalog:
         more_subjects: Sequence[str] = (),
         grows: bool = False,
     ) -> CreateStreamOperation:
-        """Return the operation that creates a stream, with its partitions placed on available brokers.
+        """Return the operation that creates a stream, with its partitions placed on available servers.
 
         The arguments are those of `create_stream`, which has checked them. With `grows`, or without a factor,
-        the stream begins with the brokers that there are. Raises MetadataError: ALREADY_EXISTS,
+        the stream begins with the servers that there are. Raises MetadataError: ALREADY_EXISTS,
         UNAVAILABLE, and the errors of `place_partitions`.
         """
         if name not in RESERVED_NAMES:
@@ -221,7 +221,7 @@ class StreamCatalog:
         guarantees = durability.guarantees_for(
             settings, self._config.guarantees_of(settings), state.feature_level
         )
-        # Programs repeat the creation at every start, and must get the same answer while a broker is down or
+        # Programs repeat the creation at every start, and must get the same answer while a server is down or
         # drained. As in the original API, only an impossible replication factor is reported before the name.
         if -1 <= replication_factor <= members:
             state.check_name_is_free(name)
@@ -277,10 +277,10 @@ class StreamCatalog:
         replication_factor: int,
         stream: StreamRecord | None = None,
     ) -> tuple[ReplicaPlacement, ...]:
-        """Place the partitions of a new stream, or further ones of `stream`, on the available brokers.
+        """Place the partitions of a new stream, or further ones of `stream`, on the available servers.
 
-        Raises MetadataError: INVALID_ARGUMENT when there are too few brokers for the replicas,
-        FAILED_PRECONDITION when no broker accepts partitions.
+        Raises MetadataError: INVALID_ARGUMENT when there are too few servers for the replicas,
+        FAILED_PRECONDITION when no server accepts partitions.
         """
         brokers = self.serving_brokers
         if not brokers:
@@ -291,7 +291,7 @@ class StreamCatalog:
         marked = sum(broker.alive and broker.marked for broker in self._state.brokers.values())
         down = self.planned_broker_count - len(brokers)
         replicas = resolve_replication_factor(replication_factor, len(brokers), marked, down)
-        # A broker that has just died stays active until its session expires.
+        # A server that has just died stays active until its session expires.
         unreachable = [
             broker for broker in brokers if broker != self._broker and not self._config.is_reachable(broker)
         ]
@@ -301,9 +301,9 @@ class StreamCatalog:
         return place(partitions, replicas, loads, topology, leaders)
 
     def _loads(self, state: ClusterState, brokers: Sequence[str]) -> list[BrokerLoad]:
-        """Return the loads that brokers are about to have.
+        """Return the loads that servers are about to have.
 
-        A broker that has just restarted gets its leaderships back. The streams that this server has proposed
+        A server that has just restarted gets its leaderships back. The streams that this server has proposed
         count too, or concurrent creations would all choose the same leader.
         """
         proposed = {each.name: each for each in self._proposed.values() if each.name not in state.streams}
@@ -317,13 +317,13 @@ class StreamCatalog:
 
     @property
     def serving_brokers(self) -> Sequence[str]:
-        """The brokers that accept partitions. Until any broker has registered, that is just this server."""
+        """The servers that accept partitions. Until any server has registered, that is just this server."""
         brokers = self._state.brokers.values()
         return [broker.id for broker in brokers if broker.serves] if brokers else [self._broker]
 
     @property
     def planned_broker_count(self) -> int:
-        """The number of brokers that can host partitions, including those that are currently down."""
+        """The number of servers that can host partitions, including those that are currently down."""
         brokers = self._state.brokers.values()
         return max(1, sum(each.state is not BrokerState.REMOVED and not each.marked for each in brokers))
 

@@ -1,10 +1,10 @@
 """Changes the metadata of the cluster. All changes go through this module.
 
 The Raft leader is the controller of the cluster. It checks each operation in its turn (`turns.py`),
-commits it through Raft (`raft_node.py`) and applies it (`state_machine.py`). The other brokers apply the same
-operations a moment later. A client can send its request to any broker. That broker first catches up with all
+commits it through Raft (`raft_node.py`) and applies it (`state_machine.py`). The other servers apply the same
+operations a moment later. A client can send its request to any server. That server first catches up with all
 committed operations, then builds the operation from its own copy of the metadata and forwards it to the
-controller (`controller_client.py`), which checks it again. Subscribers on each broker are called for every
+controller (`controller_client.py`), which checks it again. Subscribers on each server are called for every
 applied operation.
 
 `MetadataController.change` implements these steps and has the only retry loop, which handles a change of
@@ -238,7 +238,7 @@ class MetadataController:
                 if decide is None:
                     await self._catch_up(deadline)
                     return None
-                # Other brokers only forward their operations, and need no turn.
+                # Other servers only forward their operations, and need no turn.
                 async with self._turns.turn(known) if leads else nullcontext():
                     if leads and not self.is_leader:
                         continue  # the controller has changed during the wait for the turn
@@ -291,7 +291,7 @@ class MetadataController:
         )
 
     def _needs_upgrade(self, operation: Operation) -> bool:
-        """Whether an operation needs a feature level that all brokers support but that is not yet in
+        """Whether an operation needs a feature level that all servers support but that is not yet in
         effect."""
         if isinstance(operation, FinishUpgradeOperation) or self.state.in_effect(operation.level):
             return False
@@ -404,7 +404,7 @@ class MetadataController:
         raise rpc_error(reason, f"{doubt}: {LEADER_UNKNOWN_TEXT}", Reason.UNAVAILABLE)
 
     async def register(self, operation: RegisterBrokerOperation, *, is_update: bool = False) -> None:
-        """Register a broker. This works even if this server does not know the controller yet.
+        """Register a server. This works even if this server does not know the controller yet.
 
         On return the registration is committed, but this server may still have to apply it. Raises
         MetadataError.
@@ -448,13 +448,13 @@ class MetadataController:
 
     @controller_answer
     async def answer_register(self, payload: bytes) -> int:
-        """Handle a new broker's registration request."""
+        """Handle a new server's registration request."""
         await self.propose(_decode_registration(payload))
         return self.consensus.applied
 
     @controller_answer
     async def answer_propose(self, payload: bytes) -> int:
-        """Handle an operation that another broker forwards to the controller."""
+        """Handle an operation that another server forwards to the controller."""
         operation = operations.decode(payload)
         async with self._turns.turn(operation):
             if not self.is_leader:
@@ -465,7 +465,7 @@ class MetadataController:
 
     @controller_answer
     async def answer_read(self, _: None) -> int:
-        """Handle another broker's request for the read index."""
+        """Handle another server's request for the read index."""
         if not self.is_leader:
             raise NotRaftLeaderError
         return await self._read_index()

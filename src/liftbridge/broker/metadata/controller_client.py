@@ -1,4 +1,4 @@
-"""Sends requests to the controller when it is another broker.
+"""Sends requests to the controller when it is another server.
 
 If the connection is lost before the response arrives, it is unknown whether a proposed operation was
 committed. All other requests can be retried.
@@ -44,7 +44,7 @@ class ControllerClient:
         )
 
     async def register(self, operation: RegisterBrokerOperation, seconds: float) -> int:
-        """Register this broker while it does not know the controller. Any broker forwards the request.
+        """Register this server while it does not know the controller. Any server forwards the request.
 
         One whose journal hangs stays connected but never answers, so this gives up after `seconds`.
         """

@@ -1,13 +1,13 @@
-"""The messages with which a broker asks the controller to change or confirm the metadata.
+"""The messages with which a server asks the controller to change or confirm the metadata.
 
 There are two main requests: commit an operation, and return the commit index. The response to both is the
-index of a log entry. The requesting broker waits until it has applied that entry, so its clients see the
+index of a log entry. The requesting server waits until it has applied that entry, so its clients see the
 effects of their requests. A refusal is returned as an error code and a message. A third request registers a
-new broker that does not know the controller yet; any broker forwards it.
+new server that does not know the controller yet; any server forwards it.
 
-If no response arrives, the operation may have been committed, so a broker retries it only if a second
+If no response arrives, the operation may have been committed, so a server retries it only if a second
 execution is harmless. That holds for idempotent operations. It also holds for operations with a unique id.
-Their second execution is refused, and the broker then checks in the applied operations whether the first one
+Their second execution is refused, and the server then checks in the applied operations whether the first one
 succeeded. All client operations on streams are of one of these two kinds.
 """
 
@@ -92,13 +92,13 @@ _REPEATABLE = (
 
 
 class BrokerRequestSender(Protocol):
-    """The connections to other brokers. The methods raise the errors of `requests/failures.py`."""
+    """The connections to other servers. The methods raise the errors of `requests/failures.py`."""
 
     async def ask(self, node: NodeId, kind: str, payload: bytes) -> bytes:
-        """Send a request to the broker of a Raft node and return its response."""
+        """Send a request to the server of a Raft node and return its response."""
 
     async def ask_anybody(self, kind: str, payload: bytes) -> bytes:
-        """Send a request to any connected broker and return its response."""
+        """Send a request to any connected server and return its response."""
 
 
 def repeatable(operation: Operation) -> bool:

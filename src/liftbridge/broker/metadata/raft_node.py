@@ -93,7 +93,7 @@ class NotRaftLeaderError(Exception):
 
 
 class TooManyWaitersError(Exception):
-    """Too many proposals or reads are already waiting for the Raft leader."""
+    """Too many proposals or reads are already waiting for the controller."""
 
 
 class MembershipChangeError(Exception):

@@ -40,7 +40,7 @@ class DepartingCopy:
 
     Attributes:
         held: the offsets that its files may have. That is all of them if the log cannot be opened.
-        unconfirmed_reasons: why replicas have not confirmed everything, by broker.
+        unconfirmed_reasons: why replicas have not confirmed everything, by server.
         defect: why the copy cannot be opened or cleaned, or "".
         changed: set when the partition's metadata changes.
     """

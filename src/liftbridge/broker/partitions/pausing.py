@@ -194,7 +194,7 @@ class PartitionPauseManager:
             await self._replicas.wait_created(stream.stream_id)
             await self._replicas.routes.wait_unblocked((stream.stream_id, partition_id))
             if resumed and state.partition(name, partition_id).leader != self._controller.broker:
-                # Another broker leads the partition, and needs a moment to open it.
+                # Another server leads the partition, and needs a moment to open it.
                 await self._wait_subscribed(self._controller.state.stream(name), partition_id)
             partition = self._replicas.partition(name, partition_id)
             if partition is None:

@@ -1,6 +1,6 @@
 """Starts and stops the replicas of this server according to the cluster metadata.
 
-On every server, not only on the Raft leader, the local `MetadataController` calls
+On every server, not only on the controller, the local `MetadataController` calls
 `ReplicaManager.on_operation` for each operation that it applies. At the start, all partitions in the metadata
 are opened. `runner.py` creates the replicas and starts their tasks, `routes.py` tells publishers which
 partitions take messages, and `removal.py` deletes the files of replicas that are gone.
@@ -263,7 +263,7 @@ class ReplicaManager:
         elif isinstance(outcome, StreamRecord):
             self._on_stream_changed(outcome)
         elif isinstance(operation, RegisterBrokerOperation) and operation.broker == self._broker:
-            self.on_restored()  # this broker may lead and follow now
+            self.on_restored()  # this server may lead and follow now
         elif isinstance(operation, FinishUpgradeOperation):
             self.on_restored()  # the new level may have changed the guarantees of every stream
         elif isinstance(outcome, ClusterOperationResult):
@@ -426,7 +426,7 @@ class ReplicaManager:
         stream: StreamRecord,
         metadata: PartitionRecord,
     ) -> None:
-        """Stop a replica that was moved to another broker, and remove its files in the background."""
+        """Stop a replica that was moved to another server, and remove its files in the background."""
         del local.partitions[metadata.id]
         role_switcher.mark_moved(partition, stream, metadata)
         self._jobs.cleaner.discard(partition)

@@ -1,4 +1,4 @@
-"""The connections between brokers, called links.
+"""The connections between servers, called links.
 
 Each link is a long-lived bidirectional call of an internal gRPC service on the API port. Control
 links carry Raft messages, requests and responses (`control.py`, `priority_queues.py`). Data links

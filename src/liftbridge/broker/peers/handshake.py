@@ -1,4 +1,4 @@
-"""The handshake that authenticates both brokers at the start of a link.
+"""The handshake that authenticates both servers at the start of a link.
 
 It has four messages. The connecting server sends its identity and the server that it expects (hello). The
 other server sends its own identity (challenge). Then the connecting server proves that it knows the cluster

@@ -1,4 +1,4 @@
-"""The limits and timeouts of links between brokers.
+"""The limits and timeouts of links between servers.
 
 All times are in seconds and all sizes in bytes. docs/reference/limits.md lists them.
 """

@@ -1,1 +1,1 @@
-"""Replication of partitions between brokers, and the repair of damaged logs."""
+"""Replication of partitions between servers, and the repair of damaged logs."""

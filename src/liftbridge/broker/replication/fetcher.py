@@ -91,12 +91,12 @@ class ReplicaFetcher(ReplicaFetcherBase):
         self,
         server: PartitionReplicator,
         partition: ReplicaLog,
-        listener: NatsIntake,
+        intake: NatsIntake,
         machine: FollowerStateMachine,
         leader: str,
         broker_epoch: int,
     ) -> None:
-        super().__init__(server, partition, listener, machine)
+        super().__init__(server, partition, intake, machine)
         self._broker_epoch = broker_epoch
         self.leader = leader
         self.key = key_of(partition)

@@ -53,7 +53,7 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.containment import report_failure
 from liftbridge.util.wakeup import Wakeup
 
-# The maximum number of ISR changes in one operation, which brokers apply without yielding to other tasks.
+# The maximum number of ISR changes in one operation, which servers apply without yielding to other tasks.
 MAX_ISR_CHANGES = 128
 ISR_CHECK_INTERVAL = 0.5
 # The delay before a leader retries sending damaged offsets that could not be repaired.
@@ -65,12 +65,12 @@ logger = logging.getLogger("liftbridge.replication")
 
 
 class BatchSender(BatchSenderBase):
-    """Sends the batches of all partitions to one follower broker. Call `run`.
+    """Sends the batches of all partitions to one follower server. Call `run`.
 
     The base class sends within the read cycle. The task sends what has to wait for the disk or the throttle.
 
     Attributes:
-        early_fetches: fetch positions that arrived before this broker learned that it is the leader.
+        early_fetches: fetch positions that arrived before this server learned that it is the leader.
         held_back: partitions with data for which this follower is out of sync. They share the link's turns of
             `BACKLOG`, which the catch-up throttle delays.
         window: the batches of those partitions that were sent, but not yet confirmed by the follower.
@@ -95,7 +95,7 @@ class BatchSender(BatchSenderBase):
         if followers is not None and fetch.leader_epoch <= followers.machine.epoch:
             followers.on_fetch(self, partition, fetch)
         elif fetch.leader_epoch >= (epoch := self._led.known_epoch(partition.key)):
-            # The follower knows the new leader epoch before this broker does.
+            # The follower knows the new leader epoch before this server does.
             self.early_fetches[partition.key] = partition, fetch
         else:
             self.link.send(partition, FetchFencedResponse(epoch, fetch.session, FenceReason.NOT_LEADING))
@@ -189,7 +189,7 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
         max_lag: for how long an in-sync replica may lag, in seconds.
         max_unlinked: for how long it may have no link, in seconds.
         fill_rate: bytes per second for all replicas that are not in sync. 0 for no limit.
-        other_appends: counts the appends of messages that publishers did not send to this broker.
+        other_appends: counts the appends of messages that publishers did not send to this server.
         read_cycle: used to combine the writes to followers that one pass over the sockets causes.
     """
 
@@ -255,7 +255,7 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
                     follower.link.send(session.partition, fenced)
 
     async def serve(self, link: LinkToFollower) -> None:
-        """Serve a following broker until its link is lost."""
+        """Serve a following server until its link is lost."""
         follower = BatchSender(link, self)
         self.links[follower] = None
         try:
@@ -269,13 +269,13 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
                     self._isr_to_check[followers.key] = None
 
     async def handle_early_fetches(self, key: PartitionKey) -> None:
-        """Handle the fetch positions that followers sent before this broker became the partition's leader."""
+        """Handle the fetch positions that followers sent before this server became the partition's leader."""
         for follower in list(self.links):
             if (early := follower.early_fetches.pop(key, None)) is not None:
                 follower.on_first_fetch(*early)
 
     def known_epoch(self, key: PartitionKey) -> int:
-        """Return a partition's leader epoch in this broker's metadata, or 0 if it does not know it."""
+        """Return a partition's leader epoch in this server's metadata, or 0 if it does not know it."""
         stream = self._controller.state.stream_by_id(key[0])
         return (
             0
@@ -290,7 +290,7 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
         self.throttle.sent(size, now)
 
     def broker_epochs(self) -> Mapping[str, int]:
-        """Return the broker epochs of the brokers that may join an ISR."""
+        """Return the broker epochs of the servers that may join an ISR."""
         brokers = self._controller.state.brokers.values()
         return {broker.id: broker.epoch for broker in brokers if broker.state is BrokerState.ACTIVE}
 
@@ -342,7 +342,7 @@ class LedPartitionRegistry(LedPartitionRegistryBase):
         return judge_links(len(in_sync), unlinked, self._max_unlinked)
 
     def unneeded(self, partition: ReplicaLog) -> list[str]:
-        """Return the impaired brokers that stay out of a partition's ISR."""
+        """Return the impaired servers that stay out of a partition's ISR."""
         metadata = partition.metadata
         brokers = self._controller.state.registry
         return [
@@ -431,7 +431,7 @@ class PartitionFollowerTracker(PartitionFollowerTrackerBase):
             self.machine.record_followed(follower.link.broker, session.number, follower.link.followed_at)
 
     def apply_metadata(self, metadata: PartitionRecord) -> None:
-        """Apply changed metadata. This broker is still the leader."""
+        """Apply changed metadata. This server is still the leader."""
         before = self.machine.high_watermark
         now = trio.current_time()
         held_back_acks = self.machine.may_be_replaced

@@ -42,7 +42,7 @@ class HoleFetcher:
 
     Attributes:
         copied: the fetched ranges.
-        sources: the brokers that supplied them.
+        sources: the servers that supplied them.
         unanswered: the replicas that may have the missing offsets but did not supply them, with the reasons.
     """
 

@@ -139,9 +139,9 @@ async def ask_range(
     next_offset: int,
     max_bytes: int = RESPONSE_BYTES,
 ) -> tuple[list[RepairDataChunk], int]:
-    """Request the offsets from `first` up to `next_offset` from a broker. The result may be only a prefix.
+    """Request the offsets from `first` up to `next_offset` from a server. The result may be only a prefix.
 
-    Also returns where that broker's log starts. Raises RangeRequestRefusedError.
+    Also returns where that server's log starts. Raises RangeRequestRefusedError.
     """
     log = replica.log
     is_unrecorded = bool(overlap(log.unrecorded_holes, [(first, next_offset)]))

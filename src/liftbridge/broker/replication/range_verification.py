@@ -28,7 +28,7 @@ REQUEST_TIMEOUT = 300.0
 async def ask_to_verify(
     requests: RequestRouter, broker: str, question: internal_pb2.VerifyRange
 ) -> ReadReport:
-    """Ask a broker to verify a range. It may verify only a prefix. Raises RangeRequestRefusedError."""
+    """Ask a server to verify a range. It may verify only a prefix. Raises RangeRequestRefusedError."""
     first = question.range.first
     answer = await requests.ask(broker, VERIFY_RANGE, question, REQUEST_TIMEOUT)
     if isinstance(answer, NoResponse):

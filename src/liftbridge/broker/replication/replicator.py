@@ -1,8 +1,8 @@
-"""Replicates partitions between brokers: sends the batches of leaders and appends them on followers.
+"""Replicates partitions between servers: sends the batches of leaders and appends them on followers.
 
 The protocol core, `liftbridge.core.replication`, makes the decisions.
 
-A broker has one data link to each broker that leads partitions it follows, and accepts one from each broker
+A server has one data link to each server that leads partitions it follows, and accepts one from each server
 that follows its own. The link carries all these partitions: fetch positions one way, batches and responses
 the other way. Partitions with data take turns within the link's window (`native/replication/credit.pxi`), so
 they need no tasks of their own, and one with little to send goes ahead of those that are busy.
@@ -44,7 +44,7 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.containment import retrying
 
 # An idle follower reports its position after this fraction of the maximum lag, to stay in the ISR. An open
-# link is not enough, because it shows only that the broker is alive, not that the replica works.
+# link is not enough, because it shows only that the server is alive, not that the replica works.
 IDLE_REPORT_FRACTION = 2 / 3
 # The minimum interval between these periodic reports, which cover all partitions.
 MIN_IDLE_REPORT_INTERVAL = 0.5
@@ -53,7 +53,7 @@ logger = logging.getLogger("liftbridge.replication")
 
 
 class _PerLeaderFetcherGroup:
-    """The fetchers of all followed partitions that have the same leader, and the link to that broker."""
+    """The fetchers of all followed partitions that have the same leader, and the link to that server."""
 
     def __init__(self) -> None:
         self.fetchers: dict[PartitionKey, ReplicaFetcher] = {}
@@ -77,9 +77,9 @@ class _Withdrawal:
 
 
 class PartitionReplicator:
-    """Replicates all partitions that this broker leads or follows. Call `run`.
+    """Replicates all partitions that this server leads or follows. Call `run`.
 
-    `other_appends` counts the appends of messages that publishers did not send to this broker.
+    `other_appends` counts the appends of messages that publishers did not send to this server.
     """
 
     def __init__(
@@ -142,11 +142,11 @@ class PartitionReplicator:
 
     @property
     def led(self) -> Mapping[PartitionKey, PartitionFollowerTracker]:
-        """A live view of the followers of each replicated partition that this broker leads."""
+        """A live view of the followers of each replicated partition that this server leads."""
         return self._led.partitions
 
     async def hand_over_all(self) -> None:
-        """Hand over every partition that this broker leads, or begins to lead before `resume_acks`."""
+        """Hand over every partition that this server leads, or begins to lead before `resume_acks`."""
         self._is_departing = True
         await self.departure.wait_for_all_followers(self.led.values)
 
@@ -154,7 +154,7 @@ class PartitionReplicator:
         self._is_departing = False
         self.departure.end()
 
-    def follow(self, partition: ReplicaLog, listener: NatsIntake) -> ReplicaFetcher:
+    def follow(self, partition: ReplicaLog, intake: NatsIntake) -> ReplicaFetcher:
         """Start to follow the current leader of a partition."""
         metadata = partition.metadata
         epoch = self.broker_epoch
@@ -169,7 +169,7 @@ class PartitionReplicator:
             high_watermark=partition.high_watermark,
             sessions=self._sessions,
         )
-        fetcher = ReplicaFetcher(self, partition, listener, machine, metadata.leader, epoch)
+        fetcher = ReplicaFetcher(self, partition, intake, machine, metadata.leader, epoch)
         upstream = self._upstreams.get(metadata.leader)
         if upstream is None:
             upstream = self._upstreams[metadata.leader] = _PerLeaderFetcherGroup()
@@ -201,7 +201,7 @@ class PartitionReplicator:
             yield from upstream.fetchers.values()
 
     def update_brokers(self) -> None:
-        """Pass the current broker epochs to the partitions that this broker leads."""
+        """Pass the current broker epochs to the partitions that this server leads."""
         self.spawn(self._led.update_brokers)
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
@@ -226,7 +226,7 @@ class PartitionReplicator:
                 self._nursery = None
 
     async def _follow(self, leader: str, upstream: _PerLeaderFetcherGroup) -> None:
-        """Maintain a link to the broker `leader` for as long as this broker follows one of its partitions."""
+        """Maintain a link to the server `leader` for as long as this server follows one of its partitions."""
         with upstream.scope:
             follow = partial(self._peers.follow, leader, partial(self._run_follow_link, upstream))
             await retrying("link", follow, f"server {leader}")

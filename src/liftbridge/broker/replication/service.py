@@ -55,10 +55,10 @@ class ReplicationService(BaseServerService):
         )
 
     def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        """Handle a change of a broker, after the partitions have been notified of the operation."""
+        """Handle a change of a server, after the partitions have been notified of the operation."""
         if isinstance(operation, BrokerOperation):
             self.replicator.update_brokers()
-            self.repairer.retry()  # a broker that returns may have what a damaged log lacks
+            self.repairer.retry()  # a server that returns may have what a damaged log lacks
 
     async def start(self) -> None:
         await self.tasks.start(self.repairer.run)

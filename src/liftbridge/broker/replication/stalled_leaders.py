@@ -1,11 +1,11 @@
-"""Detects stalled leaders: their brokers are alive, but they do not respond to their followers.
+"""Detects stalled leaders: their servers are alive, but they do not respond to their followers.
 
 A server detects its own failures (`cluster/health/`), but not a broken path between two others. A single
 follower may be wrong, so it only reports what it observes, and the controller counts the reports.
 
-One task checks all leaders that this broker follows. If a leader does not answer the start of a session
+One task checks all leaders that this server follows. If a leader does not answer the start of a session
 within `clustering.replica.fetch.timeout`, the follower starts another one. If the leader does not respond
-for `clustering.replica.max.leader.timeout`, each heartbeat of this broker reports it
+for `clustering.replica.max.leader.timeout`, each heartbeat of this server reports it
 (`broker/cluster/health/heartbeats.py`), until it recovers or another leader is elected.
 """
 
@@ -31,7 +31,7 @@ class StalledLeaderDetector:
 
     Arguments:
         fetchers: returns the fetchers of all followed partitions.
-        eligible: returns the partitions that have this broker in their ELR, or None while it is not active.
+        eligible: returns the partitions that have this server in their ELR, or None while it is not active.
         fetch_timeout, leader_timeout: the timeouts in seconds, 0 for none.
 
     Attributes:

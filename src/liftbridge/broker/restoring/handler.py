@@ -9,7 +9,7 @@ A client sends a few messages in each request, which is answered when they are c
 a request whose response was lost, because messages that are already in the log are skipped. For the same
 reason, a request that overtook another would leave a gap. A client whose requests overlap therefore names the
 offset that the log must have reached before each. That condition is checked against the log itself, so it
-also holds when requests are relayed or retried, and when the leader changes.
+also holds when requests are forwarded or retried, and when the leader changes.
 
 A killed client leaves an unfinished stream, which the next restore replaces. Such a stream has no flag in the
 metadata. It is recognized by its partitions, which are all read-only with a read-only timestamp equal to the

@@ -1,4 +1,4 @@
-"""Builds the response of `Status`: the brokers, the controller, and all problems.
+"""Builds the response of `Status`: the servers, the controller, and all problems.
 
 The response combines the metadata, which this server has, with the reports of all servers
 (`reports.py`). It lists at most `MAX_LISTED` partitions with problems, the worst first.
@@ -157,7 +157,7 @@ def _describe_risks(
 
 
 def _version_of(broker: RegisteredBroker, health: cluster_pb2.BrokerHealth | None) -> str:
-    """Return the version that a broker reports, or else the one that its feature level implies."""
+    """Return the version that a server reports, or else the one that its feature level implies."""
     return first_release_with(broker.feature_level) if health is None else health.version
 
 

@@ -1,4 +1,4 @@
-"""The responses of `FetchMetadata` and `FetchPartitionMetadata`: brokers, streams, partitions and groups.
+"""The responses of `FetchMetadata` and `FetchPartitionMetadata`: servers, streams, partitions and groups.
 
 Any server responds for the whole cluster from its copy of the metadata. It knows the offsets only of
 partitions with a local replica, and reports -1 for the others.
@@ -88,7 +88,7 @@ class MetadataResponseBuilder:
     async def of_cluster(
         self, request: api_pb2.FetchMetadataRequest, authority: str = ""
     ) -> EncodedGrpcMessages:
-        """Describe all brokers, the requested streams (all if none is named), and the requested groups.
+        """Describe all servers, the requested streams (all if none is named), and the requested groups.
 
         `authority` is the address that the client has dialled. Returns the response with its length prefix.
         """
@@ -144,7 +144,7 @@ class MetadataResponseBuilder:
         return response.SerializeToString()
 
     def _describe_brokers(self, own: Address, network: int) -> bytes:
-        """Encode the live brokers. This server is always included, because the client has reached it."""
+        """Encode the live servers. This server is always included, because the client has reached it."""
         state = self._state
         response = api_pb2.FetchMetadataResponse(producerNumbers=True, forwardsCalls=True)
         for broker, (host, port) in self._addresses(own, network).items():
@@ -161,7 +161,7 @@ class MetadataResponseBuilder:
         return response.SerializeToString()
 
     def _addresses(self, own: Address, network: int) -> dict[str, Address]:
-        """Return the addresses of all brokers for a client in the given network (see
+        """Return the addresses of all servers for a client in the given network (see
         `ExternalAddressTable`)."""
         ordinary = {
             broker.id: (host, int(port))

@@ -102,7 +102,7 @@ class SubscriptionHandler:
         self._frame_cache = EncodedMessageCache(services.config.streams.read_cache_max_bytes)
 
     async def subscribe(self, message: api_pb2.SubscribeRequest, request: RpcRequest) -> None:
-        """Serve a client's subscription here, or relay it from a nearer follower or from the leader."""
+        """Serve a client's subscription here, or forward it to a nearer follower or to the leader."""
         is_first_refusal = True
 
         async def local() -> None:
@@ -118,7 +118,7 @@ class SubscriptionHandler:
         await self._forwarder.subscription(request, message, local, (message.stream, message.partition))
 
     def _follower_for(self, message: api_pb2.SubscribeRequest, context: CallContext) -> str | None:
-        """Return the follower on another server to which a subscription is relayed, if any."""
+        """Return the follower on another server to which a subscription is forwarded, if any."""
         is_routed = any(metadata_value(context, name) is not None for name in (FORWARDED, UNREACHABLE))
         stream = self._controller.state.streams.get(message.stream)
         if not message.readISRReplica or message.consumer.groupId or is_routed or stream is None:

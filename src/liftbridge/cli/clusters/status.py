@@ -49,7 +49,7 @@ def hint_at_brokers() -> Iterator[None]:
         raise CommandError(text, ExitStatus.NOT_FOUND) from error
 
 
-# -- brokers -------------------------------------------------------------------------------------------
+# -- servers -------------------------------------------------------------------------------------------
 
 
 async def brokers(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:

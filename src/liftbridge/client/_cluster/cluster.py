@@ -3,7 +3,7 @@
 Any server accepts these calls and forwards them to the controller. They are safe to retry because they
 describe the desired result instead of a change: draining a drained server does nothing.
 
-The original Go server lacks this service (`proto/cluster.proto`), so calls to it raise `UnsupportedError`.
+The original server lacks this service (`proto/cluster.proto`), so calls to it raise `UnsupportedError`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Relaying of calls through another server when a server's advertised address is unreachable.
+"""Has another server, the *relay*, forward the calls for a server whose advertised address is unreachable.
 
 A client behind a load balancer or port forward often has no route to the addresses in the metadata. It then
 sends its calls to a reachable server and names the intended one in a request header. The relay forwards only

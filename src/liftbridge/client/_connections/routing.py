@@ -1,7 +1,7 @@
 """Selection of the server for each call, and retries.
 
 A call goes to any server, to the leader of a partition, or to a server with a given id. Leaders are looked
-up in `stream_cache.py`. Calls for a server whose advertised address is unreachable are relayed through
+up in `stream_cache.py`. Calls for a server whose advertised address is unreachable are forwarded by
 another server (`relays.py`).
 
 Connections report their failures here, so callers only have to retry. After any failure the client also
@@ -82,7 +82,7 @@ class RpcRouter:
         pool.on_failure = self._avoid
         self._takes_numbers = False
         self.forwards = False
-        """Whether the last server that responded can relay calls."""
+        """Whether the last server that responded can forward calls."""
         self.relays = RelayConnectionManager(pool)
         self._numbers_checked_at = -math.inf  # when `_takes_numbers` was last fetched
         self.leaders = LeaderConnectionCache(pool, options, self.streams)
@@ -296,7 +296,7 @@ class RpcRouter:
             self._distrust_metadata()
             raise UnavailableError.of(Reason.UNAVAILABLE, f"server {server!r} is not known")
         address = self._address_of(broker)
-        if self._can_relay(address):
+        if self._can_forward(address):
             if (direct := await self.relays.direct(address, lasting=lasting)) is not None:
                 return direct
             return await self.relays.through((await self.any_connection()).address, server, lasting=lasting)
@@ -325,8 +325,8 @@ class RpcRouter:
         broker = partition_info and self._brokers.get(partition_info.leader)
         return self._pool.get_if_open(self._address_of(broker)) if broker else None
 
-    def _can_relay(self, address: str) -> bool:
-        """Return whether calls can be relayed through another server if `address` is unreachable.
+    def _can_forward(self, address: str) -> bool:
+        """Return whether calls can be forwarded by another server if `address` is unreachable.
 
         Bootstrap addresses are assumed to be routable, so a failure there means that the server is down.
         """
@@ -346,9 +346,9 @@ class RpcRouter:
         if replica:
             servers = [name for name in info.isr if name in self._brokers]
             server = random.choice(servers) if servers else info.leader  # noqa: S311
-            # Calls can be relayed only to the leader, so use the leader if this replica is unreachable.
+            # Calls can be forwarded only to the leader, so use the leader if this replica is unreachable.
             address = self._brokers[server].address if servers else ""
-            if servers and self._can_relay(address):
+            if servers and self._can_forward(address):
                 if (direct := await self.relays.direct(address, lasting=lasting)) is not None:
                     return direct
                 server = info.leader

@@ -15,7 +15,7 @@ Balancing terminates, because each move reduces the sum of squares of the member
 failing that, of their counts per stream. A budget still limits the work, because clients choose their streams
 and could cause very long chains of moves.
 
-The result depends on the arguments alone, and is part of the meaning of a stored operation. All brokers, and
+The result depends on the arguments alone, and is part of the meaning of a stored operation. All servers, and
 later versions that replay the journal, must compute the same assignment. If you change the result, give the
 operations on groups a new layout version.
 """

@@ -1,28 +1,28 @@
-"""Plans how to spread replicas evenly over the brokers.
+"""Plans how to spread replicas evenly over the servers.
 
-The plan depends only on the cluster metadata, so every broker computes the same one. The algorithm is greedy,
+The plan depends only on the cluster metadata, so every server computes the same one. The algorithm is greedy,
 so a partly executed plan is already an improvement, and a new controller continues its predecessor's work
 simply by planning again.
 
 The goals, in this order:
 
-1. Replicas leave the brokers that are being removed.
+1. Replicas leave the servers that are being removed.
 2. The replicas of a partition are spread over zones, and then over machines (`topology.py`).
-3. Brokers have equally many replicas.
-4. The partitions of one stream are spread over the brokers.
-5. Brokers are the preferred leader of equally many partitions. This moves no data.
-6. The preferred leaders of one stream are spread over the brokers (`leader_balance.py`).
+3. Servers have equally many replicas.
+4. The partitions of one stream are spread over the servers.
+5. Servers are the preferred leader of equally many partitions. This moves no data.
+6. The preferred leaders of one stream are spread over the servers (`leader_balance.py`).
 
-A broker that is down or drained gets no new replicas, and keeps its existing ones until it is removed. An
-unfit broker gets only replicas that must move and that no other can take. If a partition has a replica on a
-broker that is down, the partition is moved only in order to remove a broker: moving its other replicas would
+A server that is down or drained gets no new replicas, and keeps its existing ones until it is removed. An
+unfit server gets only replicas that must move and that no other can take. If a partition has a replica on a
+server that is down, the partition is moved only in order to remove a server: moving its other replicas would
 not restore the lost copy, and might never finish. A partition without a leader is not moved, because there is
 no replica to copy from. A paused partition is moved only for the first two goals.
 
 Invariants:
 - A step improves one goal and worsens no goal of higher priority, so the plan ends.
-- No partition gets two replicas on one broker, and the number of its replicas stays the same.
-- Only as many replicas move as are needed to even out the brokers' replica counts. Beyond that, two replicas
+- No partition gets two replicas on one server, and the number of its replicas stays the same.
+- Only as many replicas move as are needed to even out the servers' replica counts. Beyond that, two replicas
   swap places if this spreads a stream's partitions more evenly.
 """
 
@@ -48,7 +48,7 @@ class ReplicaPlanner:
     and they are examined very often.
 
     Attributes:
-        open: the brokers that may get replicas.
+        open: the servers that may get replicas.
     """
 
     def __init__(self, streams: Iterable[StreamRecord], brokers: Iterable[RegisteredBroker]) -> None:
@@ -60,16 +60,16 @@ class ReplicaPlanner:
         self._numbers: dict[PartitionKey, int] = {}  # each partition's index, filled on first use
         self._stream_of: list[int] = []
         self._replicas: list[tuple[str, ...]] = []
-        # Partitions that are not rebalanced, except to move them off a broker that is being removed.
+        # Partitions that are not rebalanced, except to move them off a server that is being removed.
         self._fixed: set[int] = set()
         self._paused: set[int] = set()
-        # For each partition that is being reassigned, the dead brokers that must be replaced in its target
+        # For each partition that is being reassigned, the dead servers that must be replaced in its target
         # replicas.
         self._lost: dict[int, list[str]] = {}
         self._leaderless: set[int] = set()
         self._held: Counter[str] = Counter()
         self._gains: dict[tuple[str, str], int] = {}
-        # The indices of the partitions on each broker, keyed by broker and then by stream.
+        # The indices of the partitions on each server, keyed by server and then by stream.
         self._on: defaultdict[str, defaultdict[int, dict[int, None]]] = defaultdict(lambda: defaultdict(dict))
         dead = {broker.id for broker in brokers if not broker.alive}
         for number, stream in enumerate(streams):
@@ -117,17 +117,17 @@ class ReplicaPlanner:
         return {self._keys[index]: replicas for index, replicas in changes.items()}
 
     def _count(self, broker: str, stream: int) -> int:
-        """Return the number of replicas of a stream on a broker."""
+        """Return the number of replicas of a stream on a server."""
         return len(self._on[broker].get(stream, ()))
 
     # -- one partition
 
     def _load(self, index: int) -> Load:
-        """Return the measure of load by which brokers are compared for a replica of a partition."""
+        """Return the measure of load by which servers are compared for a replica of a partition."""
         return lambda broker: (self._held[broker], self._count(broker, self._stream_of[index]))
 
     def _place_for(self, index: int, instead: str) -> str:
-        """Return the best new broker for the partition's replica on broker `instead`, or "" if none fits."""
+        """Return the best new server for the partition's replica on server `instead`, or "" if none fits."""
         others = [broker for broker in self._replicas[index] if broker != instead]
         return self._topology.best((each for each in self.open if each != instead), others, self._load(index))
 
@@ -135,7 +135,7 @@ class ReplicaPlanner:
         return tuple(new if broker == old else broker for broker in self._replicas[index])
 
     def _may_move(self, index: int, old: str, new: str) -> bool:
-        """Whether a replica can move to another broker without worsening the partition's spread."""
+        """Whether a replica can move to another server without worsening the partition's spread."""
         replicas = self._replicas[index]
         topology = self._topology
         if new in replicas or new in topology.avoided or index in self._fixed or index in self._paused:
@@ -144,11 +144,11 @@ class ReplicaPlanner:
         return topology.crowding(new, others) <= topology.crowding(old, others)
 
     def _movable(self, stream: int, old: str, new: str) -> int | None:
-        """Return a partition of `stream` whose replica on broker `old` can move to `new`, or None."""
+        """Return a partition of `stream` whose replica on server `old` can move to `new`, or None."""
         return next((index for index in self._on[old][stream] if self._may_move(index, old, new)), None)
 
     def replace(self, where: PartitionKey, broker: str) -> tuple[str, ...]:
-        """Move a broker's replica to the best other broker, if any. Return the partition's replicas."""
+        """Move a server's replica to the best other server, if any. Return the partition's replicas."""
         index = self._number(where)
         # The replica on `broker` is already being moved away, so relocate the first planned replica instead.
         if broker not in self._replicas[index]:
@@ -163,9 +163,9 @@ class ReplicaPlanner:
         return self._numbers[where]
 
     def resized(self, where: PartitionKey, factor: int, dispensable: Sequence[str]) -> tuple[str, ...]:
-        """Give a partition `factor` replicas, or as many as there are brokers, and return them.
+        """Give a partition `factor` replicas, or as many as there are servers, and return them.
 
-        `dispensable` lists the brokers whose replicas may be dropped, in order of preference.
+        `dispensable` lists the servers whose replicas may be dropped, in order of preference.
         """
         index = self._number(where)
         for broker in dispensable[: max(0, len(self._replicas[index]) - factor)]:
@@ -188,7 +188,7 @@ class ReplicaPlanner:
         yield from self._leader_steps()
 
     def evacuation(self) -> Iterator[Step]:
-        """Move replicas off the brokers that are being removed, as far as other brokers can take them."""
+        """Move replicas off the servers that are being removed, as far as other servers can take them."""
         for index, lost in self._lost.items():
             for broker in lost:
                 if place := self._place_for(index, broker):
@@ -208,7 +208,7 @@ class ReplicaPlanner:
                 yield self._take({index: self._replaced(index, *move)})
 
     def _even_out_brokers(self) -> Step | None:
-        """Move a replica from a broker to another one that has at least two fewer."""
+        """Move a replica from a server to another one that has at least two fewer."""
         fullest = sorted(self.open, key=lambda each: (-self._held[each], each))
         for old in fullest:
             for new in fullest[::-1]:
@@ -220,7 +220,7 @@ class ReplicaPlanner:
         return None
 
     def _best_to_move(self, old: str, new: str) -> int | None:
-        """Choose a partition to move from broker `old` to `new`, or return None if none can move.
+        """Choose a partition to move from server `old` to `new`, or return None if none can move.
 
         The best choice is from the stream with the highest gain, which is the stream's replica count on `old`
         minus its count on `new`. To avoid scanning all streams for every move, they are tried round robin,
@@ -242,9 +242,9 @@ class ReplicaPlanner:
         return index
 
     def _spread_out(self, stream: int) -> Step | None:
-        """Move a replica of a stream to a broker that has at least two fewer replicas of that stream.
+        """Move a replica of a stream to a server that has at least two fewer replicas of that stream.
 
-        If this would unbalance the brokers, a replica of another stream moves in the opposite direction.
+        If this would unbalance the servers, a replica of another stream moves in the opposite direction.
         """
         fullest = sorted(self.open, key=lambda each: (-self._count(each, stream), each))
         for old in fullest:
@@ -263,7 +263,7 @@ class ReplicaPlanner:
         return None
 
     def _swap_candidate(self, stream: int, old: str, new: str) -> int | None:
-        """Return a partition outside `stream` that can move from broker `old` to `new`, or None.
+        """Return a partition outside `stream` that can move from server `old` to `new`, or None.
 
         The move must not make the spread of that partition's own stream less even.
         """

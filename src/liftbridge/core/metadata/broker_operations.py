@@ -1,6 +1,6 @@
-"""Operations on brokers: registration, fencing and unfencing, removal, and operators' maintenance flags.
+"""Operations on servers: registration, fencing and unfencing, removal, and operators' maintenance flags.
 
-One operation updates both the broker and all its partitions, so the change is atomic and no partition can be
+One operation updates both the server and all its partitions, so the change is atomic and no partition can be
 missed. The controller may include suggested leaders, because it has information that is not in the metadata,
 such as which replica has synced the most data. A suggested leader that is not eligible is ignored.
 """
@@ -19,12 +19,12 @@ from liftbridge.core.metadata.operation_format import OperationError, decode_str
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.feature_levels import FeatureLevel
 
-# (stream UUID, partition id, id of the broker that should lead it)
+# (stream UUID, partition id, id of the server that should lead it)
 SuggestedLeaders: TypeAlias = tuple[tuple[uuid.UUID, int, str], ...]
 
 
 class ShutdownKind(Enum):
-    """The state of a broker's disk after its last run."""
+    """The state of a server's disk after its last run."""
 
     UNCLEAN = 0  # writes that were not synced may be missing
     CLEAN = 1  # nothing is missing
@@ -32,7 +32,7 @@ class ShutdownKind(Enum):
 
 
 class Impairment(IntEnum):
-    """Why a running broker leaves its work to the others (`impairments.py`). A greater one is a worse
+    """Why a running server leaves its work to the others (`impairments.py`). A greater one is a worse
     follower."""
 
     NONE = 0
@@ -53,24 +53,24 @@ class Impairment(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class RegisterBrokerOperation:
-    """The registration of a broker that has started. It is fenced until `UnfenceBrokerOperation` follows.
+    """The registration of a server that has started. It is fenced until `UnfenceBrokerOperation` follows.
 
-    The index of the operation becomes the broker epoch. Fails with FAILED_PRECONDITION if the broker was
+    The index of the operation becomes the broker epoch. Fails with FAILED_PRECONDITION if the server was
     removed, unless `returns` is set.
 
     Attributes:
-        incarnation: a UUID that is new each time the broker starts. If this incarnation is already
+        incarnation: a UUID that is new each time the server starts. If this incarnation is already
             registered, the operation updates only `machine`, `unfit` and `impairment`.
-        addresses: where other brokers and clients reach the broker.
+        addresses: where other servers and clients reach the server.
         zone: its `clustering.zone`, or "" for none.
-        feature_level: the highest feature level that the broker supports.
-        ended: how the broker last shut down. A replica that may have lost committed messages cannot lead
+        feature_level: the highest feature level that the server supports.
+        ended: how the server last shut down. A replica that may have lost committed messages cannot lead
             until it has caught up. Streams that fsync before they commit lose no committed messages in an
             unclean shutdown.
         node_id: its Raft node id; a wiped disk gets a new one.
         lost: (stream UUID, partition id) of the replicas that cannot be read.
-        returns: whether a removed broker may register again, as a new Raft node with empty storage.
-        machine: the same for all brokers on one machine, or "" if unknown.
+        returns: whether a removed server may register again, as a new Raft node with empty storage.
+        machine: the same for all servers on one machine, or "" if unknown.
         unfit: whether it should get no new partitions. This and `machine` are ignored below
             `FeatureLevel.TOPOLOGY`.
         impairment: why it leaves its work to others, where that is possible (`impairments.py`). This is
@@ -114,10 +114,10 @@ class RegisterBrokerOperation:
 
 @dataclass(frozen=True, slots=True)
 class FenceBrokerOperation:
-    """The operation that declares a broker dead, so that it loses its leaderships and leaves every ISR.
+    """The operation that declares a server dead, so that it loses its leaderships and leaves every ISR.
 
     `suggested` names new leaders, which are used if they are eligible. Fails with NOT_FOUND for an unknown
-    broker, and with FAILED_PRECONDITION if the broker was removed or has a newer epoch.
+    server, and with FAILED_PRECONDITION if the server was removed or has a newer epoch.
     """
 
     broker: str
@@ -135,7 +135,7 @@ class FenceBrokerOperation:
 
 @dataclass(frozen=True, slots=True)
 class UnfenceBrokerOperation:
-    """The operation that allows a broker to lead partitions, once it is alive and has current metadata.
+    """The operation that allows a server to lead partitions, once it is alive and has current metadata.
 
     It raises the same errors as `FenceBrokerOperation`.
     """
@@ -169,9 +169,9 @@ class AdmitBrokerOperation:
 
 @dataclass(frozen=True, slots=True)
 class DrainBrokerOperation:
-    """The operation that moves leaderships away from a broker that is about to stop.
+    """The operation that moves leaderships away from a server that is about to stop.
 
-    It raises the errors of `FenceBrokerOperation`, and FAILED_PRECONDITION if the broker is fenced.
+    It raises the errors of `FenceBrokerOperation`, and FAILED_PRECONDITION if the server is fenced.
     """
 
     broker: str
@@ -189,9 +189,9 @@ class DrainBrokerOperation:
 
 @dataclass(frozen=True, slots=True)
 class UnregisterBrokerOperation:
-    """The operation that removes a broker permanently.
+    """The operation that removes a server permanently.
 
-    It raises the errors of `FenceBrokerOperation`, and FAILED_PRECONDITION if the broker still has a replica.
+    It raises the errors of `FenceBrokerOperation`, and FAILED_PRECONDITION if the server still has a replica.
     """
 
     broker: str
@@ -206,7 +206,7 @@ class UnregisterBrokerOperation:
 
 @dataclass(frozen=True, slots=True)
 class WithdrawReplicasOperation:
-    """The operation that removes some of a broker's replicas from leadership and the ISR until they catch up.
+    """The operation that removes some of a server's replicas from leadership and the ISR until they catch up.
 
     It raises the same errors as `FenceBrokerOperation`. Partitions that do not exist are skipped.
 
@@ -214,7 +214,7 @@ class WithdrawReplicasOperation:
         replicas: (stream UUID, partition id) of each replica.
         lost: whether the replicas may lack committed messages.
         leader_epochs: the expected leader epoch for each entry of `replicas`. An entry is skipped if its
-            partition's epoch differs. Only the controller sets this; it is empty if the broker itself
+            partition's epoch differs. Only the controller sets this; it is empty if the server itself
             proposes the operation.
         suggested: new leaders, which are used if they are eligible.
     """
@@ -243,17 +243,17 @@ class WithdrawReplicasOperation:
 
 
 class BrokerMaintenanceFlag(Enum):
-    """A maintenance flag that an operator sets on a broker. It persists across restarts."""
+    """A maintenance flag that an operator sets on a server. It persists across restarts."""
 
-    DRAINED = 1  # the broker gets no new partitions, and leads only if no other replica can
+    DRAINED = 1  # the server gets no new partitions, and leads only if no other replica can
     REMOVED = 2  # like DRAINED, but its replicas also move away, and then it is unregistered
 
 
 @dataclass(frozen=True, slots=True)
 class SetMaintenanceFlagOperation:
-    """The idempotent operation that sets a maintenance flag on a broker, or clears it if `end` is true.
+    """The idempotent operation that sets a maintenance flag on a server, or clears it if `end` is true.
 
-    Fails with NOT_FOUND for an unknown broker, and with FAILED_PRECONDITION if the broker was removed or
+    Fails with NOT_FOUND for an unknown server, and with FAILED_PRECONDITION if the server was removed or
     partitions still need it.
     """
 
@@ -281,7 +281,7 @@ BrokerOperation: TypeAlias = (
 
 
 def decode_ended(number: int) -> ShutdownKind:
-    """Decode how a broker's last run ended. Raises OperationError for an unknown number."""
+    """Decode how a server's last run ended. Raises OperationError for an unknown number."""
     try:
         return ShutdownKind(number)
     except ValueError:

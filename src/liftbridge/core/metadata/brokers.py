@@ -1,15 +1,15 @@
-"""The registry of brokers: which ones exist, and which of them may lead.
+"""The registry of servers: which ones exist, and which of them may lead.
 
-The registry has a record for each broker that ever registered and was not removed. It has nothing that
+The registry has a record for each server that ever registered and was not removed. It has nothing that
 depends on time, such as sessions and heartbeats. The controller observes those, and turns its conclusions
 into operations.
 
 Invariants:
-- A broker epoch is the Raft index of the broker's registration, so it increases with every restart.
+- A broker epoch is the Raft index of the server's registration, so it increases with every restart.
 - An operation that carries an outdated broker epoch changes nothing.
-- A removed broker cannot register again under its id, unless it comes back with empty storage. The registry
+- A removed server cannot register again under its id, unless it comes back with empty storage. The registry
   remembers the most recently removed ids for this check.
-- A broker's maintenance flag stays set until an operator clears it, even if the broker restarts.
+- A server's maintenance flag stays set until an operator clears it, even if the server restarts.
 """
 
 from __future__ import annotations
@@ -45,17 +45,17 @@ REMOVED_KEPT = 1024
 
 
 class BrokerState(Enum):
-    """The stored state of a broker's session. `health.py` says what the broker may do in each."""
+    """The stored state of a server's session. `health.py` says what the server may do in each."""
 
-    FENCED = 1  # the broker is down: it has just started or sends no heartbeats
+    FENCED = 1  # the server is down: it has just started or sends no heartbeats
     ACTIVE = 2
-    DRAINING = 3  # the broker is leaving, and leads a partition only if no other replica can
-    REMOVED = 4  # the broker was removed from the cluster permanently
+    DRAINING = 3  # the server is leaving, and leads a partition only if no other replica can
+    REMOVED = 4  # the server was removed from the cluster permanently
 
 
 @dataclass(frozen=True, slots=True)
 class RegisteredBroker:
-    """The metadata record of a registered broker. Most attributes are those of `RegisterBrokerOperation`.
+    """The metadata record of a registered server. Most attributes are those of `RegisterBrokerOperation`.
 
     Attributes:
         epoch: the broker epoch, which is the index of its registration.
@@ -86,7 +86,7 @@ class RegisteredBroker:
 
     @property
     def health(self) -> ServerHealth:
-        """The health of the broker, as far as the metadata shows it."""
+        """The health of the server, as far as the metadata shows it."""
         return ServerHealth(
             is_removed=self.state is BrokerState.REMOVED,
             is_removing=self.removing,
@@ -99,17 +99,17 @@ class RegisteredBroker:
 
     @property
     def serves(self) -> bool:
-        """Whether the broker may get new partitions: it is active, and neither drained nor being removed."""
+        """Whether the server may get new partitions: it is active, and neither drained nor being removed."""
         return self.duties.gets_replicas
 
     @property
     def marked(self) -> bool:
-        """Whether an operator has drained the broker or is removing it."""
+        """Whether an operator has drained the server or is removing it."""
         return self.drained or self.removing
 
     @property
     def alive(self) -> bool:
-        """Whether the broker is neither down nor removed, so it may be in an ISR and lead if necessary."""
+        """Whether the server is neither down nor removed, so it may be in an ISR and lead if necessary."""
         return self.duties.may_lead
 
 
@@ -119,11 +119,11 @@ class BrokerRegistry:
 
     @property
     def by_id(self) -> Mapping[str, RegisteredBroker]:
-        """A live view of the broker records, keyed by id, in order of first registration."""
+        """A live view of the server records, keyed by id, in order of first registration."""
         return MappingProxyType(self._by_id)
 
     def record(self, broker: str) -> RegisteredBroker:
-        """Return the record of a broker. Raises MetadataError NOT_FOUND if there is none."""
+        """Return the record of a server. Raises MetadataError NOT_FOUND if there is none."""
         record = self._by_id.get(broker)
         if record is None:
             raise MetadataError(Reason.SERVER_NOT_FOUND, f"No such broker: {broker!r}")
@@ -134,12 +134,12 @@ class BrokerRegistry:
         return record is not None and record.alive
 
     def serves(self, broker: str) -> bool:
-        """Whether a broker may get partitions and leaderships."""
+        """Whether a server may get partitions and leaderships."""
         record = self._by_id.get(broker)
         return record is not None and record.serves
 
     def marked(self, broker: str) -> bool:
-        """Whether an operator wants a broker to give up its leaderships."""
+        """Whether an operator wants a server to give up its leaderships."""
         record = self._by_id.get(broker)
         return record is not None and record.marked
 
@@ -148,14 +148,14 @@ class BrokerRegistry:
         return Impairment.NONE if record is None else record.impairment
 
     def known_dead(self, broker: str) -> bool:
-        """Whether a broker is registered but not alive."""
+        """Whether a server is registered but not alive."""
         record = self._by_id.get(broker)
         return record is not None and not record.alive
 
     def check(self, operation: BrokerOperation, holds_replicas: bool) -> None:
         """Raise MetadataError if the operation cannot be applied to the registry.
 
-        `holds_replicas`: whether a partition has a replica on the broker.
+        `holds_replicas`: whether a partition has a replica on the server.
         """
         if isinstance(operation, RegisterBrokerOperation):
             if not operation.broker:
@@ -199,7 +199,7 @@ class BrokerRegistry:
             )
 
     def apply(self, index: int, operation: BrokerOperation) -> RegisteredBroker:
-        """Apply an operation that has passed `check`, and return the broker's new record."""
+        """Apply an operation that has passed `check`, and return the server's new record."""
         record = self._by_id.get(operation.broker)
         if isinstance(operation, RegisterBrokerOperation):
             if record is not None and record.incarnation == operation.incarnation:
@@ -208,7 +208,7 @@ class BrokerRegistry:
                 )
                 return self._by_id[record.id]
             if record is not None and record.state is BrokerState.REMOVED:
-                record = None  # a removed broker that rejoins loses its earlier maintenance flags
+                record = None  # a removed server that rejoins loses its earlier maintenance flags
             record = RegisteredBroker(
                 operation.broker,
                 operation.incarnation,
@@ -228,7 +228,7 @@ class BrokerRegistry:
         else:
             assert record is not None, operation
             if isinstance(operation, UnfenceBrokerOperation | AdmitBrokerOperation):
-                # Only a fenced broker becomes active. A draining broker keeps its state.
+                # Only a fenced server becomes active. A draining server keeps its state.
                 if not record.alive:
                     record = replace(record, state=BrokerState.ACTIVE)
             elif isinstance(operation, DrainBrokerOperation):

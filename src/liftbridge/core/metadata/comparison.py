@@ -44,7 +44,7 @@ UNCLEAN_ELECTION_DELAY = 1.0
 
 @dataclass(frozen=True, slots=True)
 class LogEndPosition:
-    """The end of a replica's log, as reported by its broker.
+    """The end of a replica's log, as reported by its server.
 
     Attributes:
         last_epoch: leader epoch of its last record, 0 for an empty log.
@@ -68,7 +68,7 @@ class ElectionFacts:
     """What the controller knows about a partition without a leader. Times are multiples of the session.
 
     Attributes:
-        available: the replicas whose brokers are alive and send heartbeats.
+        available: the replicas whose servers are alive and send heartbeats.
         reports: the log ends that replicas have reported.
         compares_logs: false if there is only one replica.
         is_grace_over: whether replicas that are starting have had the time to report.

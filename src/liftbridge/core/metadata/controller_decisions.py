@@ -1,6 +1,6 @@
-"""The decisions of the controller: which brokers are alive, and which replicas lead their partitions.
+"""The decisions of the controller: which servers are alive, and which replicas lead their partitions.
 
-The controller is the Raft leader. It receives the heartbeats of the brokers, and proposes operations based on
+The controller is the Raft leader. It receives the heartbeats of the servers, and proposes operations based on
 them and on the state. Nothing here changes the state. Operations are agreed on, checked and applied like any
 others, so a decision that is outdated by then is refused. All functions are pure: times go in, and operations
 come out. The caller (`broker/cluster/health/sessions.py`) passes each heartbeat to `record_heartbeat`, and
@@ -13,10 +13,10 @@ repeats:
 
 The decisions:
 
-- A broker without a heartbeat for the session time is fenced. One that sends heartbeats again is unfenced.
+- A server without a heartbeat for the session time is fenced. One that sends heartbeats again is unfenced.
   Applying these operations changes its partitions (`replicas.py`). A controller that is about to pass its
   role to a server with more links can postpone the fence by up to another session time.
-- A broker that shuts down is drained: other brokers take over its partitions, and then it is fenced, so that
+- A server that shuts down is drained: other servers take over its partitions, and then it is fenced, so that
   commits do not wait for its replicas.
 - A leader that its followers report as stalled is replaced (`stalled.py`).
 - A partition without a leader gets one as soon as a replica with every committed message is available.
@@ -26,19 +26,19 @@ The decisions:
   `record_log_ends`), and the most complete one leads. This requires that all of `PartitionRecord.last_known`
   are back, that the stream allows unclean elections, or that an operator forces the election
   (`force_elections`).
-- Partitions move away from brokers that an operator has marked, and from replicas that are about to be
+- Partitions move away from servers that an operator has marked, and from replicas that are about to be
   removed, if another replica can lead.
-- Preferred leaders take over again, a few at a time, after they have been available for a while. A broker
+- Preferred leaders take over again, a few at a time, after they have been available for a while. A server
   that was stalled or unfit waits longer, so that a recurring fault does not move them back and forth.
 - A consumer group gets a new coordinator if the old one is gone, drained or impaired.
 
 Invariants:
-- A broker is not fenced within the session time after a heartbeat, unless it is shutting down and drained.
+- A server is not fenced within the session time after a heartbeat, unless it is shutting down and drained.
   All session timeouts restart when a controller is elected or resumes after being suspended.
-- While a fence operation is pending, no heartbeat of that broker is confirmed. A confirmation would extend
-  the broker's leader lease while the fence elects other leaders.
-- At most one operation about a broker is pending, and at most one about the leader of a partition.
-- A broker that is silent or about to be fenced is not elected.
+- While a fence operation is pending, no heartbeat of that server is confirmed. A confirmation would extend
+  the server's leader lease while the fence elects other leaders.
+- At most one operation about a server is pending, and at most one about the leader of a partition.
+- A server that is silent or about to be fenced is not elected.
 - Every returned list has a maximum length. Whatever does not fit is returned by the next call.
 """
 
@@ -75,17 +75,17 @@ from liftbridge.core.metadata.replicas import preferred_leaders
 from liftbridge.core.metadata.stalled import StalledLeaderTracker
 from liftbridge.core.metadata.state import ClusterState
 
-# The following durations are multiples of the broker session timeout.
+# The following durations are multiples of the server session timeout.
 _POLL_INTERVAL = 1 / 8  # maximum time between two calls of `poll`
 _SUSPENDED_AFTER = 1 / 2  # a longer time without a call means that this controller was suspended
 _PROPOSAL_TIMEOUT = 1.0  # delay before an operation with unknown outcome is proposed again
 _RETRY_DELAY = 1 / 8  # delay before a refused operation is proposed again
-_MIN_UPTIME = 4.0  # time that a broker must be active before leaderships return to it
-_MAX_HEARTBEAT_AGE = 1 / 4  # a leadership returns to a broker only if its heartbeat is this recent
-_STALL_PENALTY = 200.0  # time after a stall report during which no leadership returns to the broker
+_MIN_UPTIME = 4.0  # time that a server must be active before leaderships return to it
+_MAX_HEARTBEAT_AGE = 1 / 4  # a leadership returns to a server only if its heartbeat is this recent
+_STALL_PENALTY = 200.0  # time after a stall report during which no leadership returns to the server
 _REBALANCE_INTERVAL = 1 / 8  # delay between two batches of leadership transfers to preferred leaders
 _COMPARISON_TIMEOUT = 1.0  # time to wait for other replicas' log ends before an eligible replica leads
-_DRAIN_TIMEOUT = 4.0  # time that a stopping broker waits for other replicas to be in sync
+_DRAIN_TIMEOUT = 4.0  # time that a stopping server waits for other replicas to be in sync
 _FORCED_ELECTION_TIMEOUT = 2.0  # time for which an operator's request for an unclean election is valid
 
 # The maximum lengths of the lists that one call returns.
@@ -108,15 +108,15 @@ class HeartbeatResult(Enum):
 
 @dataclass(slots=True)
 class _BrokerSession:
-    """The controller's view of one run of a broker.
+    """The controller's view of one run of a server.
 
     Attributes:
-        first_seen: when this controller first saw the broker alive. Earlier silence does not count.
+        first_seen: when this controller first saw the server alive. Earlier silence does not count.
         postponed_until: the time before which the controller would rather not fence it.
-        leaving_since: when the broker first reported that it is stopping, or None.
-        yielding: whether the broker is transferring its leaderships itself, and takes no new ones.
-        active_since: since when the broker has been active, or None.
-        stalled_at: when the broker last yielded, or lost partitions because its followers reported it.
+        leaving_since: when the server first reported that it is stopping, or None.
+        yielding: whether the server is transferring its leaderships itself, and takes no new ones.
+        active_since: since when the server has been active, or None.
+        stalled_at: when the server last yielded, or lost partitions because its followers reported it.
     """
 
     epoch: int
@@ -159,9 +159,9 @@ class ControllerDecisionMaker:
     """The decision logic of one controller.
 
     Each new controller creates a new instance, after it has applied all earlier operations. Sessions
-    therefore start afresh, and the earlier silence of a broker does not count.
+    therefore start afresh, and the earlier silence of a server does not count.
 
-    The response to a confirmed heartbeat carries the controller's applied index. A broker extends its lease
+    The response to a confirmed heartbeat carries the controller's applied index. A server extends its lease
     only after it has applied the metadata up to that index, because it may have been fenced, and so have lost
     its leaderships, without knowing it yet.
 
@@ -204,9 +204,9 @@ class ControllerDecisionMaker:
     def record_heartbeat(
         self, broker: str, broker_epoch: int, now: float, *, leaving: bool = False, yielding: bool = False
     ) -> HeartbeatResult:
-        """Record a broker's heartbeat, and return the response.
+        """Record a server's heartbeat, and return the response.
 
-        `leaving` means that the broker is stopping and gives up its leaderships. `yielding` means that it
+        `leaving` means that the server is stopping and gives up its leaderships. `yielding` means that it
         is transferring them itself, because it is stopping or unfit, so it must get no new ones.
         """
         record = self._state.brokers.get(broker)
@@ -230,14 +230,14 @@ class ControllerDecisionMaker:
         return HeartbeatResult.FENCED
 
     def postpone_fence(self, broker: str, until: float) -> None:
-        """Extend the session of a broker that the next controller may reach, at most to twice its length."""
+        """Extend the session of a server that the next controller may reach, at most to twice its length."""
         if (session := self._sessions.get(broker)) is not None:
             session.postponed_until = until
 
     def record_log_ends(
         self, broker: str, broker_epoch: int, positions: Mapping[PartitionKey, LogEndPosition]
     ) -> None:
-        """Record the log end positions that a broker reports, ignoring any that were not requested."""
+        """Record the log end positions that a server reports, ignoring any that were not requested."""
         record = self._state.brokers.get(broker)
         if record is None or record.epoch != broker_epoch:
             return
@@ -250,7 +250,7 @@ class ControllerDecisionMaker:
                 self._poll_now = True
 
     def missing_log_ends(self) -> Mapping[str, Sequence[PartitionKey]]:
-        """Return, for each broker, the partitions whose log ends it still has to report for an election."""
+        """Return, for each server, the partitions whose log ends it still has to report for an election."""
         self._refresh_partitions(self._last_poll)
         missing: dict[str, list[PartitionKey]] = {}
         for key, (stream, partition) in self._pending_work.leaderless.items():
@@ -361,10 +361,10 @@ class ControllerDecisionMaker:
         operations += self._coordinator_changes(now)
         return operations
 
-    # -- brokers
+    # -- servers
 
     def _broker_operation(self, record: RegisteredBroker, now: float) -> Operation | None:
-        """Return the operation to propose about a broker, if any."""
+        """Return the operation to propose about a server, if any."""
         session = self._sessions.get(record.id)
         proposal = self._broker_proposals.get(record.id)
         if proposal is not None:
@@ -379,7 +379,7 @@ class ControllerDecisionMaker:
         if not record.alive:
             if session.last_heartbeat + self._session_timeout > now and session.leaving_since is None:
                 return self._admit(record)
-            # A restarted broker stays in its ISRs. If it then sends no heartbeats, it blocks commits there,
+            # A restarted server stays in its ISRs. If it then sends no heartbeats, it blocks commits there,
             # so it must be fenced to remove it from the ISRs.
             blocks_commits = self._state.in_sync(record.id) > 0 and self._is_silent(record, now)
             return self._fence(record, now) if blocks_commits else None
@@ -390,9 +390,9 @@ class ControllerDecisionMaker:
         return None
 
     def _admit(self, record: RegisteredBroker) -> AdmitBrokerOperation | UnfenceBrokerOperation:
-        """Return the operation that unfences a broker.
+        """Return the operation that unfences a server.
 
-        If the broker shares a partition with other brokers, that is `AdmitBrokerOperation`, which leaves
+        If the server shares a partition with other servers, that is `AdmitBrokerOperation`, which leaves
         elections until the controller has compared the replicas' logs.
         """
         shares = any(
@@ -407,9 +407,9 @@ class ControllerDecisionMaker:
         return FenceBrokerOperation(record.id, record.epoch, self._suggested_leaders(record.id, now))
 
     def _is_drained(self, record: RegisteredBroker, session: _BrokerSession, now: float) -> bool:
-        """Whether a stopping broker may be fenced now.
+        """Whether a stopping server may be fenced now.
 
-        The broker must lead no partition that another broker could lead, and no partition may fall below its
+        The server must lead no partition that another server could lead, and no partition may fall below its
         minimum ISR while another replica could still join.
         """
         if session.leaving_since is None or record.state is not BrokerState.DRAINING:
@@ -436,7 +436,7 @@ class ControllerDecisionMaker:
         return True
 
     def _suggested_leaders(self, broker: str, now: float) -> SuggestedLeaders:
-        """Suggest new leaders for a broker's partitions, avoiding unresponsive and stopping brokers."""
+        """Suggest new leaders for a server's partitions, avoiding unresponsive and stopping servers."""
         records = self._state.brokers
         avoided = {
             broker
@@ -461,7 +461,7 @@ class ControllerDecisionMaker:
         return tuple(suggested)
 
     def _refresh_sessions(self, now: float) -> None:
-        """Start sessions for live brokers, and drop completed proposals."""
+        """Start sessions for live servers, and drop completed proposals."""
         for record in self._state.brokers.values():
             if record.alive:
                 session = self._session_of(record, now)
@@ -499,7 +499,7 @@ class ControllerDecisionMaker:
         return now >= self._session_deadline(session)
 
     def _may_be_fenced(self, record: RegisteredBroker) -> bool:
-        """Whether a proposal to fence the broker in its current epoch may still take effect."""
+        """Whether a proposal to fence the server in its current epoch may still take effect."""
         proposal = self._broker_proposals.get(record.id)
         return (
             proposal is not None
@@ -509,7 +509,7 @@ class ControllerDecisionMaker:
         )
 
     def _may_lead(self, broker: str, now: float) -> bool:
-        """Whether a broker may be elected: it is alive, sends heartbeats and is not about to be fenced."""
+        """Whether a server may be elected: it is alive, sends heartbeats and is not about to be fenced."""
         record = self._state.brokers.get(broker)
         return (
             record is not None
@@ -519,7 +519,7 @@ class ControllerDecisionMaker:
         )
 
     def _accepts_leadership(self, broker: str, now: float) -> bool:
-        """Whether a broker may be elected partition leader and is not shutting down."""
+        """Whether a server may be elected partition leader and is not shutting down."""
         session = self._sessions.get(broker)
         return (
             self._may_lead(broker, now)
@@ -607,7 +607,7 @@ class ControllerDecisionMaker:
     ) -> Iterator[LeaderChange]:
         """Replace leaders that are stopping, drained, being removed, or about to lose their replica.
 
-        A broker that is drained or being removed is chosen only if no other broker can lead, and never to
+        A server that is drained or being removed is chosen only if no other server can lead, and never to
         replace a running leader that is itself drained or being removed.
         """
         brokers = self._state.brokers
@@ -725,7 +725,7 @@ class ControllerDecisionMaker:
                 yield stream, partition
 
     def _leader_counts(self) -> dict[str, int]:
-        """Return a new dict with the number of partitions that each broker leads."""
+        """Return a new dict with the number of partitions that each server leads."""
         return {broker: self._state.load(broker).leaders for broker in self._state.brokers}
 
     def _retry_time(self, now: float) -> float:
@@ -733,9 +733,9 @@ class ControllerDecisionMaker:
 
 
 def _is_broker_proposal_settled(proposal: _PendingProposal, record: RegisteredBroker, in_sync: bool) -> bool:
-    """Whether a proposed operation on a broker has taken effect or is obsolete.
+    """Whether a proposed operation on a server has taken effect or is obsolete.
 
-    `in_sync` is true if the broker is in the ISR of any partition.
+    `in_sync` is true if the server is in the ISR of any partition.
     """
     if record.epoch != proposal.epoch or record.state is BrokerState.REMOVED:
         return True

@@ -1,7 +1,7 @@
 """Elects the leaders of partitions, and updates the in-sync replicas when one leaves.
 
 Pure functions from one immutable partition to the next. A failover enters at `remove_from_isr`, which
-`replicas.py` calls for each partition of a fenced broker. The candidates, in this order:
+`replicas.py` calls for each partition of a fenced server. The candidates, in this order:
 
 1. In-sync replicas. They have every committed message.
 2. Eligible leader replicas (ELR, KIP-966). A replica that leaves the ISR while the ISR is too small to commit
@@ -46,7 +46,7 @@ class LeaderCandidateRanker:
 
     Attributes:
         brokers: the registry.
-        leader_counts: number of partitions that each broker leads; elections update it.
+        leader_counts: number of partitions that each server leads; elections update it.
         suggested: the leader that the proposer suggests; "" for none.
         compares_logs: whether logs of eligible replicas are compared before one of them leads.
     """
@@ -59,7 +59,7 @@ class LeaderCandidateRanker:
     def best(self, partition: PartitionRecord, candidates: Iterable[str]) -> str:
         """Return the candidate that should lead, or "" if none can.
 
-        Impaired brokers come last, after those that are giving up leaderships or are about to stop. The
+        Impaired servers come last, after those that are giving up leaderships or are about to stop. The
         others are ranked in this order: the proposer's suggestion, the preferred leader, the fewest
         leaderships, and a different zone than the last leader's.
         """
@@ -149,7 +149,7 @@ def resume_partition(
 ) -> PartitionRecord:
     """Return the partition in its resumed state.
 
-    If a replica's broker restarted during the pause, the leader is removed, so that the controller compares
+    If a replica's server restarted during the pause, the leader is removed, so that the controller compares
     the replicas' logs before it elects a new one.
     """
     partition = partition._replace(paused=False)
@@ -168,7 +168,7 @@ def elect_leader(
 ) -> PartitionRecord:
     """Return the partition after an automatic election; it is offline if there is no candidate.
 
-    The broker `excluded` is not a candidate.
+    The server `excluded` is not a candidate.
     """
     leader = ranker.best(partition, _others(partition.isr, excluded))
     if not leader:
@@ -192,7 +192,7 @@ def remove_from_isr(
     *,
     loss: ReplicaDataLoss,
 ) -> PartitionRecord:
-    """Return the partition after a broker's replica has left the ISR, or the same object if unchanged.
+    """Return the partition after a server's replica has left the ISR, or the same object if unchanged.
 
     If `loss` indicates that the replica may lack messages, the replica cannot lead before it has caught up.
     """

@@ -1,7 +1,7 @@
 """Feature levels, which allow rolling upgrades and rollbacks.
 
-A broker cannot skip an operation that it does not know, because its state would then differ from all others.
-So each operation has a level, each broker registers with the highest level that it supports, and the cluster
+A server cannot skip an operation that it does not know, because its state would then differ from all others.
+So each operation has a level, each server registers with the highest level that it supports, and the cluster
 has a level in effect: the highest one of the operations that it has applied.
 
 `FinishUpgradeOperation` raises the level in effect. Until then the cluster uses only what the previous
@@ -10,7 +10,7 @@ docs/internals/replication.md describes what a new operation needs.
 
 Invariants:
 - The level of an operation never changes, and neither does the meaning of a level.
-- An operation is refused if a registered broker does not support it, and so is a broker that does not support
+- An operation is refused if a registered server does not support it, and so is a server that does not support
   the level in effect. Both rules are checked when an operation is applied, so nobody can bypass them.
 """
 
@@ -41,10 +41,10 @@ _FEATURES = (
 
 
 def check_level(operation: Operation, level: int, brokers: Iterable[RegisteredBroker]) -> None:
-    """Raise FAILED_PRECONDITION if an operation is incompatible with a broker's feature level.
+    """Raise FAILED_PRECONDITION if an operation is incompatible with a server's feature level.
 
-    That is the case if a registered broker does not support the operation, or if the operation registers a
-    broker that does not support `level`, the level in effect.
+    That is the case if a registered server does not support the operation, or if the operation registers a
+    server that does not support `level`, the level in effect.
     """
     if isinstance(operation, RegisterBrokerOperation):
         if operation.feature_level < level:
@@ -60,7 +60,7 @@ def check_level(operation: Operation, level: int, brokers: Iterable[RegisteredBr
 
 
 def _check_support(level: int, brokers: Iterable[RegisteredBroker]) -> None:
-    """Raise FAILED_PRECONDITION if a broker does not support the level that a change needs."""
+    """Raise FAILED_PRECONDITION if a server does not support the level that a change needs."""
     for broker in brokers:
         if broker.feature_level < level and broker.state is not BrokerState.REMOVED:
             raise _failed(
@@ -82,11 +82,11 @@ def check_in_effect(level: int, in_effect: int, brokers: Iterable[RegisteredBrok
 def step_to_minimum(brokers: Iterable[RegisteredBroker], incarnation: uuid.UUID) -> Operation:
     """Return the next operation that raises a stopped cluster to `FeatureLevel.MINIMUM`.
 
-    A broker that is registered with a lower level would block that, and may be gone for good. It is therefore
+    A server that is registered with a lower level would block that, and may be gone for good. It is therefore
     registered again on its behalf, as a process `incarnation` that supports just the minimum level. That is
     true of any process that can still register, and release 0.9.0 applies it in the same way.
 
-    The registration claims no loss, so the broker's replicas stay eligible as if it had been fenced. A broker
+    The registration claims no loss, so the server's replicas stay eligible as if it had been fenced. A server
     that does return reports its losses in its own registration, before it can lead.
     """
     for broker in brokers:
@@ -110,7 +110,7 @@ def disabled_features(in_effect: int) -> list[str]:
 
 
 def supported_level(brokers: Iterable[RegisteredBroker]) -> int:
-    """Return the highest level that all brokers support."""
+    """Return the highest level that all servers support."""
     levels = (broker.feature_level for broker in brokers if broker.state is not BrokerState.REMOVED)
     return min(levels, default=FeatureLevel.CURRENT)
 

@@ -16,7 +16,7 @@ member's subscriptions with operations (`broker/groups/patterns.py`).
 
 A `ConsumerGroupRecord` is an immutable value. Only `ClusterState` changes `ConsumerGroupTable`, the table of
 all groups, when it applies an operation: a member joins or leaves, the coordinator changes, or a stream is
-created or deleted. So brokers that have applied the same operations have the same assignments and epochs.
+created or deleted. So servers that have applied the same operations have the same assignments and epochs.
 
 Invariants:
 - A partition has at most one owner.
@@ -106,7 +106,7 @@ class ConsumerGroupRecord:
 
     Attributes:
         group_id: unique in the cluster.
-        coordinator: id of the broker that serves the assignments and expires members.
+        coordinator: id of the server that serves the assignments and expires members.
         epoch: index of the last operation that changed members, assignments or coordinator; initially 0.
         members: keyed by consumer id, in the order they joined. Empty only in the result of the operation
             that removes the last member.
@@ -166,7 +166,7 @@ def check_join(group_id: str, consumer_id: str, streams: Collection[str]) -> tup
 
 
 def choose_coordinator(brokers: Collection[str], coordinated: Mapping[str, int]) -> str:
-    """Choose the broker that coordinates the fewest consumer groups. The lowest id wins a tie."""
+    """Choose the server that coordinates the fewest consumer groups. The lowest id wins a tie."""
     return min(brokers, key=lambda broker: (coordinated.get(broker, 0), broker))
 
 
@@ -222,7 +222,7 @@ class ConsumerGroupTable:
 
     @property
     def coordinated(self) -> Mapping[str, int]:
-        """A live view of the number of consumer groups that each broker coordinates."""
+        """A live view of the number of consumer groups that each server coordinates."""
         return MappingProxyType(self._coordinated)
 
     def subscribed_to(self, stream: str) -> list[str]:

@@ -1,6 +1,6 @@
-"""What an impaired broker gives up in each of its partitions.
+"""What an impaired server gives up in each of its partitions.
 
-A broker decides itself that it is impaired (`judge` in `health.py`), and states that in its
+A server decides itself that it is impaired (`judge` in `health.py`), and states that in its
 registration, which takes it out of the ISRs of the partitions that it follows. It transfers its leaderships
 itself, because only it knows what it has acked, and leaves each of those ISRs with the transfer.
 
@@ -11,16 +11,16 @@ itself, because only it knows what it has acked, and leaves each of those ISRs w
 | cannot store | an unimpaired or slow replica | the minimum ISR |
 
 A slow disk does not matter to a stream whose acks wait for no sync, and nothing matters to a paused
-partition. A broker without NATS keeps the partitions that do not use it (`NatsIntake.needs_nats`).
-A slow broker to which a partition is moving joins the ISR last, so that the move completes.
+partition. A server without NATS keeps the partitions that do not use it (`NatsIntake.needs_nats`).
+A slow server to which a partition is moving joins the ISR last, so that the move completes.
 
-A registration that is replayed from below `FeatureLevel.IMPAIRED_TRANSFER` also replaces the broker as a
+A registration that is replayed from below `FeatureLevel.IMPAIRED_TRANSFER` also replaces the server as a
 leader, as it did in release 0.8.0 (`replace_impaired_leader`).
 
 Invariants:
-- A broker leaves an ISR exactly if its leader would not admit it (`is_needed`). So it returns as soon as
+- A server leaves an ISR exactly if its leader would not admit it (`is_needed`). So it returns as soon as
   another replica fails, and does not alternate between the two.
-- Only replicas that are less impaired count, so two brokers never leave in favour of each other.
+- Only replicas that are less impaired count, so two servers never leave in favour of each other.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord, 
 def is_needed(
     broker: str, partition: PartitionRecord, guarantees: DurabilitySettings, brokers: BrokerRegistry
 ) -> bool:
-    """Whether a broker's replica belongs in the ISR if it is able to keep up."""
+    """Whether a server's replica belongs in the ISR if it is able to keep up."""
     impairment = _relevant(brokers.impairment(broker), partition, guarantees)
     if impairment in (Impairment.NONE, Impairment.NO_NATS):
         return True
@@ -101,7 +101,7 @@ def replace_impaired_leader(
 def without_impaired_followers(
     partition: PartitionRecord, guarantees: DurabilitySettings, brokers: BrokerRegistry
 ) -> PartitionRecord:
-    """Return a new partition whose first acks do not wait until a broker learns of it and steps aside."""
+    """Return a new partition whose first acks do not wait until a server learns of it and steps aside."""
     for broker in filter(brokers.impairment, partition.isr):
         if _can_leave(broker, partition, guarantees, brokers):
             partition = partition._replace(

@@ -1,7 +1,7 @@
 """Plans how to spread preferred leaders evenly: first in total, and then within each stream.
 
-A broker passes a leadership to another replica of the partition, which moves no data. If two brokers share no
-partition, leaderships are passed along a chain of other brokers.
+A server passes a leadership to another replica of the partition, which moves no data. If two servers share no
+partition, leaderships are passed along a chain of other servers.
 
 Invariant: a step makes the totals more even, or else makes one stream more even and neither the totals nor
 another stream less so. The plan therefore ends, even if it is computed anew after each step.
@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import TypeAlias
 
-# A broker that gives up a leadership, and the one that gets it.
+# A server that gives up a leadership, and the one that gets it.
 Link: TypeAlias = tuple[str, str]
 # The reordered replicas of partitions, by index.
 Changes: TypeAlias = dict[int, tuple[str, ...]]
@@ -92,7 +92,7 @@ class LeaderPlanner:
     def _evening_chains(
         self, counts: Mapping[str, int], is_usable: Callable[[Link], object]
     ) -> Iterator[Sequence[str]]:
-        """Yield the chains from a broker to one whose count is lower by at least two."""
+        """Yield the chains from a server to one whose count is lower by at least two."""
         lowest = min((counts[each] for each in self._fit), default=0)
         for first in sorted(self._brokers, key=lambda each: (-counts[each], each)):
             if counts[first] - lowest < 2:
@@ -103,7 +103,7 @@ class LeaderPlanner:
                     yield chains[last]
 
     def _chains(self, first: str, is_usable: Callable[[Link], object]) -> dict[str, Sequence[str]]:
-        """Return the shortest chain from `first` to each broker that it can reach."""
+        """Return the shortest chain from `first` to each server that it can reach."""
         chains: dict[str, Sequence[str]] = {first: [first]}
         waiting = deque([first])
         while waiting:

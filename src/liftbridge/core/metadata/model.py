@@ -138,11 +138,11 @@ class PartitionRecord(NamedTuple):
     """A partition of a stream.
 
     This is a NamedTuple because `dataclasses.replace` takes six times as long as `_replace`, and thousands of
-    partitions are replaced at once when a broker dies.
+    partitions are replaced at once when a server dies.
 
     Attributes:
         id: its number in the stream, from 0.
-        replicas: ids of the brokers that have a replica, the preferred leader first.
+        replicas: ids of the servers that have a replica, the preferred leader first.
         isr: the in-sync replicas, including the leader; empty if there is no leader.
         leader: id of its leader; "" if it has none and is offline.
         leader_epoch: index of the operation that elected this leader or removed the last one. It fences
@@ -162,7 +162,7 @@ class PartitionRecord(NamedTuple):
         running_for_move: whether the partition is paused but runs during its reassignment, because new
             replicas need a leader. It is paused again afterwards.
         purged: messages below this offset were removed by request. A log may still have them, but hides them.
-        compares_on_resume: whether a replica's broker has restarted while the partition was paused. That
+        compares_on_resume: whether a replica's server has restarted while the partition was paused. That
             replica may lack messages, so the replicas' logs are compared when the partition is resumed.
         erasures: the messages that were erased by request. A log may still have them, but hides them.
         deletions: which tombstones and expired records compaction may remove.
@@ -207,7 +207,7 @@ class PartitionRecord(NamedTuple):
         return tuple(broker for broker in self.replicas if broker not in self.removing)
 
     def is_candidate(self, broker: str) -> bool:
-        """Whether an automatic election may rely on the log of this broker."""
+        """Whether an automatic election may rely on the log of this server."""
         return broker in self.isr or broker in self.elr or broker in self.last_known
 
     def min_isr(self, guarantees: DurabilitySettings) -> int:

@@ -1,12 +1,12 @@
-"""Plans replica moves, whether requested by an operator or needed to remove or rebalance brokers.
+"""Plans replica moves, whether requested by an operator or needed to remove or rebalance servers.
 
 Pure functions of the state. A request is accepted or refused as a whole, with the first error in it. New
 replicas get all messages before old ones are removed (`replicas.py`), so a move cannot lose any. A request is
-also refused if the controller would undo it, or if a broker that is down would keep it from completing.
+also refused if the controller would undo it, or if a server that is down would keep it from completing.
 
-The internal streams follow the size of the cluster automatically. They get more replicas when brokers join,
-up to a maximum, and fewer when a broker is removed and no other can replace it. They are created before most
-brokers have joined, so their replicas also move apart when that becomes possible. Other
+The internal streams follow the size of the cluster automatically. They get more replicas when servers join,
+up to a maximum, and fewer when a server is removed and no other can replace it. They are created before most
+servers have joined, so their replicas also move apart when that becomes possible. Other
 streams grow in the same way while they have fewer replicas than `durability.py` requires.
 
 `next_moves` carries out the request of an operator, a few replicas at a time. It keeps no state: the
@@ -38,7 +38,7 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
 
-# The maximum number of replicas being copied to one broker at a time. Copying competes with live traffic.
+# The maximum number of replicas being copied to one server at a time. Copying competes with live traffic.
 MOVES_PER_BROKER = 2
 # The same limit for the replicas of small partitions, whose moves consist mostly of round trips.
 SMALL_MOVES_PER_BROKER = 128
@@ -51,11 +51,11 @@ _NO_INTERNAL_STREAMS: Mapping[str, int] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True)
 class PlannedReplicaMove:
-    """A planned change of the brokers that hold a partition's replicas.
+    """A planned change of the servers that hold a partition's replicas.
 
     Attributes:
         stream, partition: the stream's name and the partition's id.
-        replicas: ids of brokers, the preferred leader first.
+        replicas: ids of servers, the preferred leader first.
         before: its current replicas.
     """
 
@@ -71,8 +71,8 @@ def placed_by_hand(
     """Validate an operator's replica moves. Return each one that is not a no-op, with its reassignment.
 
     `own` is the desired replica count of each internal stream. Raises MetadataError: NOT_FOUND for an unknown
-    stream, partition or broker, INVALID_ARGUMENT for an impossible replica list, and FAILED_PRECONDITION if a
-    broker accepts no replicas, or the move would be undone or could not complete.
+    stream, partition or server, INVALID_ARGUMENT for an impossible replica list, and FAILED_PRECONDITION if a
+    server accepts no replicas, or the move would be undone or could not complete.
     """
     by_partition: dict[tuple[str, int], tuple[PlannedReplicaMove, ReplicaReassignment]] = {}
     for move in moves:
@@ -141,7 +141,7 @@ def _may_follow(dead: StreamRecord, factor: int) -> bool:
 def abandoned(
     state: ClusterState, broker: str, partitions: Iterable[tuple[StreamRecord, PartitionRecord]]
 ) -> tuple[ReplicaReassignment, ...]:
-    """Return reassignments that replace `broker`'s replicas with empty replicas on other brokers.
+    """Return reassignments that replace `broker`'s replicas with empty replicas on other servers.
 
     Only partitions whose replicas are all down are reassigned.
     """
@@ -165,7 +165,7 @@ def check_not_balancing(state: ClusterState) -> None:
 
 
 def operator_wants_moves(state: ClusterState) -> bool:
-    """Whether a rebalance or the removal of a broker is in progress."""
+    """Whether a rebalance or the removal of a server is in progress."""
     return state.balancing or bool(_being_removed(state.brokers.values()))
 
 
@@ -206,13 +206,13 @@ def next_moves(
     keeping: Collection[str] = (),
     small: Container[PartitionKey] = (),
 ) -> Operation | None:
-    """Return the next operation of a broker removal or rebalance, or None if there is nothing to do now.
+    """Return the next operation of a server removal or rebalance, or None if there is nothing to do now.
 
-    First, brokers that are being removed and have no replicas are unregistered, one after the other. Then the
-    internal streams get missing replicas, replicas leave the other brokers that are being removed, and
+    First, servers that are being removed and have no replicas are unregistered, one after the other. Then the
+    internal streams get missing replicas, replicas leave the other servers that are being removed, and
     those of the internal streams move apart. Finally, if an operator wants it, replicas are spread evenly.
 
-    `own` is the desired replica count of each internal stream, by name. The brokers in `keeping` stay
+    `own` is the desired replica count of each internal stream, by name. The servers in `keeping` stay
     registered, because they have copies of former replicas that may be needed for a repair. The partitions in
     `small` have so few bytes that many of them may move at once.
     """
@@ -244,7 +244,7 @@ def _resize_internal_streams(
     going: Iterable[RegisteredBroker],
     own: Mapping[str, int],
 ) -> Iterator[Step]:
-    """Give the internal streams their desired replica counts, as far as there are enough brokers."""
+    """Give the internal streams their desired replica counts, as far as there are enough servers."""
     leaving = {broker.id for broker in going}
     for stream in streams:
         for partition in stream.partitions:
@@ -261,7 +261,7 @@ def _resize_internal_streams(
 def _within_move_limit(
     partitions: Mapping[PartitionKey, PartitionRecord], steps: Iterable[Step], small: Container[PartitionKey]
 ) -> tuple[ReplicaReassignment, ...]:
-    """Return the first steps that stay within the limits of concurrent new replicas per broker.
+    """Return the first steps that stay within the limits of concurrent new replicas per server.
 
     Later steps depend on earlier ones, so the list ends at the first step that exceeds a limit.
     """
@@ -311,7 +311,7 @@ def _check(
 
 
 def _unavailable(broker: RegisteredBroker) -> str:
-    """Return the error text that explains why a broker accepts no replicas and how to fix that."""
+    """Return the error text that explains why a server accepts no replicas and how to fix that."""
     if broker.state is BrokerState.REMOVED:
         return f"{broker.id} was removed"
     if broker.removing:
@@ -322,7 +322,7 @@ def _unavailable(broker: RegisteredBroker) -> str:
 
 
 def _more_brokers(state: ClusterState) -> str:
-    """Return advice on how to make more brokers available for replicas."""
+    """Return advice on how to make more servers available for replicas."""
     members = (each for each in state.brokers.values() if each.state is not BrokerState.REMOVED)
     return "; ".join([*(_unavailable(each) for each in members if not each.serves), "add a server"])
 
@@ -386,7 +386,7 @@ def _move_and_reassignment(
 
 
 def _dispensable(state: ClusterState, partition: PartitionRecord, topology: Topology) -> list[str]:
-    """Return the brokers whose replica of the partition may be dropped, the best one to drop first."""
+    """Return the servers whose replica of the partition may be dropped, the best one to drop first."""
     target = partition.target
     registry = state.registry
     complete = [each for each in (*partition.isr, *partition.elr) if each in target]

@@ -2,7 +2,7 @@
 
 A gap matters only to a stream that gets messages which nobody will retry, and that may not be known until the
 next one arrives. The record therefore keeps unreported gaps in the metadata, where they outlast further
-failures. It also tells listening followers when their leader has gone on without them.
+failures. It also tells standbys when their leader has gone on without them.
 
 Invariants:
 - Merging is idempotent, so a proposal can be repeated.
@@ -49,7 +49,7 @@ class GapRecord(NamedTuple):
     Attributes:
         reported: the gap that was reported last, extended over the recent ones before it.
         unreported: one period that contains all others that have yet to be reported. It has no reason.
-        skips: increases whenever a leader goes on without messages that a listener may hold.
+        skips: increases whenever a leader goes on without messages that a standby may hold.
     """
 
     reported: Gap | None = None

@@ -1,14 +1,14 @@
 """The operations that change the metadata, and their stored form.
 
 An operation contains everything that applying it needs, such as the leader, a UUID and the time. So applying
-it is a pure function of state, index and operation. It has the same result on every broker and at every
+it is a pure function of state, index and operation. It has the same result on every server and at every
 replay.
 
 The stored form never changes, because a journal outlives the version that wrote it. It has a kind, a layout
 version and a body. An unknown kind or version is an error that names it. It is never skipped, because a
-broker that skips an operation would differ from all others from then on.
+server that skips an operation would differ from all others from then on.
 
-Each operation has a `level`, the feature level that a broker needs to apply it (`features.py`). Where a field
+Each operation has a `level`, the feature level that a server needs to apply it (`features.py`). Where a field
 was added later, the level depends on whether that field is used, because earlier releases would ignore it.
 """
 
@@ -270,7 +270,7 @@ class JoinGroupOperation:
 
     Attributes:
         streams: names of the streams that it wants to consume, in ascending order, each once.
-        coordinator: id of the broker that coordinates the group, if this operation creates the group.
+        coordinator: id of the server that coordinates the group, if this operation creates the group.
         instance: identifies this run of the consumer. Empty if the client has sent none.
         replaced: the `joined` index of the member that this consumer replaces, or 0.
         handover_timeout_ms: how long it may keep a revoked partition; 0 if it does not release partitions.
@@ -452,7 +452,7 @@ class ChangeCoordinatorOperation:
 
 @dataclass(frozen=True, slots=True)
 class FinishUpgradeOperation:
-    """The operation that puts a feature level into effect, provided that every broker supports it."""
+    """The operation that puts a feature level into effect, provided that every server supports it."""
 
     level: int
 

@@ -8,7 +8,7 @@ Invariants:
   does not affect the read-only times.
 - `resume_all` has the value of the last pause, and is false after any resume.
 - A partition whose replicas are being moved continues to run. A pause takes effect afterwards.
-- If a replica's broker has restarted during the pause, a resume removes the leader. The controller then
+- If a replica's server has restarted during the pause, a resume removes the leader. The controller then
   compares the replicas' logs before it elects a new leader (`comparison.py`).
 - The replicas of a paused partition still stay in sync.
 """

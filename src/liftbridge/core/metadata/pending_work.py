@@ -26,7 +26,7 @@ class LeaderChangeBacklog:
 
     Attributes:
         leaderless: the partitions without a leader.
-        needing_transfer: the partitions whose leader should change, because its broker is stopping, is being
+        needing_transfer: the partitions whose leader should change, because its server is stopping, is being
             drained or removed by an operator, or is about to lose its replica in a reassignment.
         displaced: the partitions whose leader is not the preferred one, which is the first replica.
     """

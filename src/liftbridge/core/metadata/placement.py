@@ -1,11 +1,11 @@
 """Places the replicas of new partitions, by the rule of `topology.py`.
 
 The load includes the partitions already placed for the same request. Otherwise all partitions of a large
-stream would go to the broker that had the least load at first. If loads are equal, the broker id decides, so
+stream would go to the server that had the least load at first. If loads are equal, the server id decides, so
 the same request and state always give the same result.
 
 Of a partition's replicas, the one that leads the fewest partitions of the same stream becomes the leader.
-Streams differ in traffic, so equal totals alone could leave all the work of a busy stream to one broker.
+Streams differ in traffic, so equal totals alone could leave all the work of a busy stream to one server.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from liftbridge.core.metadata.topology import Topology
 
 @dataclass(frozen=True, slots=True)
 class BrokerLoad:
-    """The load of a broker. Paused partitions do not count.
+    """The load of a server. Paused partitions do not count.
 
     Attributes:
         partitions: number of partitions with a replica on it.
@@ -47,7 +47,7 @@ def place(
     topology: Topology,
     existing_leaders: Iterable[str] = (),
 ) -> tuple[ReplicaPlacement, ...]:
-    """Return the placement of each new partition of a stream, on the given brokers.
+    """Return the placement of each new partition of a stream, on the given servers.
 
     `existing_leaders` has the preferred leader of each partition that the stream already has.
     """
@@ -58,7 +58,7 @@ def place(
     led_in_stream = Counter(existing_leaders)
     assert len(hosted) == len(brokers), "a broker is listed twice"
 
-    # This runs in the event loop for up to 100,000 partitions, and few combinations of brokers occur.
+    # This runs in the event loop for up to 100,000 partitions, and few combinations of servers occur.
     suitable = cache(partial(topology.suitable, hosted))
     placements = []
     for _ in range(partitions):

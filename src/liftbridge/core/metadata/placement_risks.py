@@ -4,9 +4,9 @@ A partition survives if enough replicas remain to commit messages, which is its 
 survives if a majority of the Raft voters remains. Replicas that are moving count as having arrived.
 
 A cluster with fewer than two zones is checked for the loss of a machine instead. Only what is lost because
-brokers share a machine is reported then, and nothing if all of them share one.
+servers share a machine is reported then, and nothing if all of them share one.
 
-A stream with a single copy is reported in any cluster with several brokers, unless it has the durability
+A stream with a single copy is reported in any cluster with several servers, unless it has the durability
 `standard`.
 
 Tests: tests/core/metadata/test_topology.py.
@@ -40,7 +40,7 @@ class PlacementRisk:
 def placement_risks(
     streams: Collection[StreamRecord], members: Collection[RegisteredBroker], voters: Collection[str]
 ) -> Iterator[PlacementRisk]:
-    """Yield the risks of a cluster, given its current brokers and the ids of those that vote."""
+    """Yield the risks of a cluster, given its current servers and the ids of those that vote."""
     streams = [each for each in streams if each.settings.is_replicated or not _has_single_copy(each)]
     if len(members) > 1 and (lone := list(filter(_has_single_copy, streams))):
         yield PlacementRisk(
@@ -60,7 +60,7 @@ def placement_risks(
         shared, few = StatusCondition.ZONE_SHARED, StatusCondition.FEW_ZONES
         domains = topology.zones
         least = 1
-    # A broker that is down may still have the id that its machine had before a reboot.
+    # A server that is down may still have the id that its machine had before a reboot.
     elif topology.machines.matters and len({each.machine for each in members if each.alive}) > 1:
         kind = "machine"
         shared, few = StatusCondition.MACHINE_SHARED, StatusCondition.FEW_MACHINES

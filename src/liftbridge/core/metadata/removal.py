@@ -1,7 +1,7 @@
-"""Checks whether a broker can be removed for good, and explains what prevents or delays its removal.
+"""Checks whether a server can be removed for good, and explains what prevents or delays its removal.
 
-Each of its replicas must move to another broker, and a broker can have only one replica of a partition. Each
-partition therefore needs enough brokers that accept replicas. Internal streams may shrink instead, because no
+Each of its replicas must move to another server, and a server can have only one replica of a partition. Each
+partition therefore needs enough servers that accept replicas. Internal streams may shrink instead, because no
 user has chosen their replica count. A new replica copies from the leader, so the partition also needs a
 leader.
 
@@ -34,7 +34,7 @@ _Replica = tuple[StreamRecord, PartitionRecord]
 def check_removal(
     operation: SetMaintenanceFlagOperation, streams: Iterable[StreamRecord], brokers: BrokerRegistry
 ) -> None:
-    """Raise FAILED_PRECONDITION if the operation removes a broker whose replicas cannot move elsewhere."""
+    """Raise FAILED_PRECONDITION if the operation removes a server whose replicas cannot move elsewhere."""
     if operation.mark is not BrokerMaintenanceFlag.REMOVED or operation.end:
         return
     broker = operation.broker
@@ -50,14 +50,14 @@ def refusal(broker: str, reason: str) -> MetadataError:
 
 
 def hindrance(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> str:
-    """Return why the removal of a broker could not complete, or "" if nothing prevents it."""
+    """Return why the removal of a server could not complete, or "" if nothing prevents it."""
     streams = list(streams)
     reasons = (lack_of_brokers(broker, streams, brokers), _lack_of_leaders(broker, streams, brokers))
     return ". Also, ".join(filter(None, reasons)) or _lack_of_followers(broker, streams, brokers)
 
 
 def lack_of_brokers(broker: str, streams: Collection[StreamRecord], brokers: BrokerRegistry) -> str:
-    """Return an error text if the remaining brokers are too few for some stream's replicas, else ""."""
+    """Return an error text if the remaining servers are too few for some stream's replicas, else ""."""
     members = [each for each in brokers.by_id.values() if each.state is not BrokerState.REMOVED]
     # An internal stream may have fewer replicas than the minimum ISR, and then commits only while all are in
     # sync. Earlier releases refused that, and their journals have to be replayed with the same result.
@@ -94,7 +94,7 @@ def lack_of_brokers(broker: str, streams: Collection[StreamRecord], brokers: Bro
 def _with_places(
     broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry
 ) -> Iterator[tuple[StreamRecord, PartitionRecord, int]]:
-    """Yield a broker's partitions, each with the number of other brokers that could hold a replica."""
+    """Yield a server's partitions, each with the number of other servers that could hold a replica."""
     places = {each.id for each in brokers.by_id.values() if each.serves}
     going = {each.id for each in brokers.by_id.values() if each.removing} | {broker}
     for stream, partition in _held(broker, streams):
@@ -102,9 +102,9 @@ def _with_places(
 
 
 def stranded(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> list[_Replica]:
-    """Return the partitions that cannot elect a leader without this broker, except by losing messages.
+    """Return the partitions that cannot elect a leader without this server, except by losing messages.
 
-    Partitions that are only waiting for other brokers are excluded.
+    Partitions that are only waiting for other servers are excluded.
     """
     return [
         (stream, partition)
@@ -153,21 +153,21 @@ def _held(broker: str, streams: Iterable[StreamRecord]) -> Iterator[_Replica]:
 
 
 def _has_no_candidate(broker: str, partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
-    """Whether a partition has no leader, and no running broker other than `broker` could be elected."""
+    """Whether a partition has no leader, and no running server other than `broker` could be elected."""
     return not partition.leader and not any(
         brokers.alive(each) for each in (*partition.elr, *partition.last_known) if each != broker
     )
 
 
 def _is_stuck(partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
-    """Whether a partition has no leader, and the running brokers will not elect one by themselves."""
+    """Whether a partition has no leader, and the running servers will not elect one by themselves."""
     return not (
         partition.leader or any(map(brokers.alive, partition.elr)) or is_recoverable(partition, brokers)
     )
 
 
 def _awaited(partition: PartitionRecord, brokers: BrokerRegistry) -> Sequence[str]:
-    """Return the brokers that are down and may have all messages of a partition."""
+    """Return the servers that are down and may have all messages of a partition."""
     return [each for each in partition.elr or partition.last_known if not brokers.alive(each)]
 
 

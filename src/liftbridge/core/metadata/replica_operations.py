@@ -134,7 +134,7 @@ class ReplicaReassignment:
 
 @dataclass(frozen=True, slots=True)
 class ReassignPartitionsOperation:
-    """The operation that starts moving the replicas of partitions to other brokers."""
+    """The operation that starts moving the replicas of partitions to other servers."""
 
     changes: tuple[ReplicaReassignment, ...]
 

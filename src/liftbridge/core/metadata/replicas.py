@@ -1,13 +1,13 @@
-"""The rules by which operations on replicas and brokers change partitions, as functions of the state.
+"""The rules by which operations on replicas and servers change partitions, as functions of the state.
 
 A change of a partition is a compare-and-set. It names the partition epoch on which it was decided and, where
 it matters, the leader, the leader epoch and the broker epochs. If one of them differs, the outcome has a
-`PartitionChangeRefusal`, and the other changes of the operation continue. An operation on a broker changes
+`PartitionChangeRefusal`, and the other changes of the operation continue. An operation on a server changes
 all its partitions at once.
 
 Invariants:
 - A change of the leader, the ISR or the replicas sets the partition epoch to the index of its operation.
-- Only active brokers, with their current broker epoch, join the ISR (KIP-903). Only the leader of the current
+- Only active servers, with their current broker epoch, join the ISR (KIP-903). Only the leader of the current
   epoch decides this, and it is always in the ISR.
 - A reassignment ends when all added replicas are in sync. A leader that is removed while it is active first
   hands over its leadership (`controller_decisions.py`), so that publishers notice nothing.
@@ -102,12 +102,12 @@ class PartitionChangeResult:
 
 @dataclass(frozen=True, slots=True)
 class ClusterOperationResult:
-    """The outcome of an operation on replicas or on a broker.
+    """The outcome of an operation on replicas or on a server.
 
     Attributes:
-        results: for a replica operation, one per change, in its order; for a broker operation, the partitions
+        results: for a replica operation, one per change, in its order; for a server operation, the partitions
             that it has changed.
-        broker: the broker after the operation, if it concerns one.
+        broker: the server after the operation, if it concerns one.
     """
 
     results: tuple[PartitionChangeResult, ...]
@@ -120,10 +120,10 @@ class PartitionChangeSet:
     Arguments:
         index: the index of the operation.
         streams: all streams by UUID.
-        brokers: the registry, after the operation if that concerns a broker.
-        leader_counts: number of partitions that each broker leads.
+        brokers: the registry, after the operation if that concerns a server.
+        leader_counts: number of partitions that each server leads.
         compares_logs: whether logs are compared before an eligible replica leads.
-        impaired_transfer: whether impaired brokers transfer their leaderships (`impairments.py`).
+        impaired_transfer: whether impaired servers transfer their leaderships (`impairments.py`).
     """
 
     def __init__(
@@ -155,14 +155,14 @@ class PartitionChangeSet:
             else:
                 yield replace(stream, partitions=after, wanted_replicas=0)
 
-    # -- operations on brokers
+    # -- operations on servers
 
     def apply_broker_operation(
         self, operation: BrokerOperation, before: RegisteredBroker | None, broker: RegisteredBroker
     ) -> ClusterOperationResult:
-        """Update a broker's partitions for an operation that changed its record from `before` to `broker`."""
-        # Marking a broker as drained or removed does not move its leaderships. The controller moves them in
-        # later operations, because only it knows which brokers are responsive.
+        """Update a server's partitions for an operation that changed its record from `before` to `broker`."""
+        # Marking a server as drained or removed does not move its leaderships. The controller moves them in
+        # later operations, because only it knows which servers are responsive.
         if isinstance(operation, UnregisterBrokerOperation | SetMaintenanceFlagOperation):
             return ClusterOperationResult((), broker)
         if isinstance(operation, RegisterBrokerOperation) and before and before.epoch == broker.epoch:
@@ -190,7 +190,7 @@ class PartitionChangeSet:
         return ClusterOperationResult(tuple(results), broker)
 
     def _step_aside(self, operation: RegisterBrokerOperation) -> Iterator[PartitionChangeResult]:
-        """Apply the impairment of a broker that has repeated its registration."""
+        """Apply the impairment of a server that has repeated its registration."""
         ranker = self._ranker("")
         for stream, partition in self._affected_partitions(operation):
             changed = partition
@@ -232,7 +232,7 @@ class PartitionChangeSet:
         *,
         lost: bool,
     ) -> PartitionRecord:
-        """Return a partition as changed by an operation on a broker that holds one of its replicas.
+        """Return a partition as changed by an operation on a server that holds one of its replicas.
 
         `lost` is true if that replica may have lost committed messages.
         """

@@ -1,6 +1,6 @@
 """Replaces partition leaders that send heartbeats but make no progress, when enough followers report them.
 
-In its heartbeat, each broker lists the partitions whose leaders send it nothing
+In its heartbeat, each server lists the partitions whose leaders send it nothing
 (`broker/replication/stalled_leaders.py`), with their leader epochs. When more than half of the live in-sync
 followers of a partition report its leader, the leader is removed from the ISR. One of the reporting followers
 takes over, because its report shows that it is responsive.
@@ -10,10 +10,10 @@ It is then replaced if the reporting replicas are enough to commit without it. A
 without a comparison of logs, which the old leader would win with its uncommitted messages.
 
 Invariants:
-- A report counts for the leader epoch that it names, and for the run of the broker that sent it.
-- A report counts only while the broker repeats it in every heartbeat.
-- Brokers that are not active do not count. Those that are not in sync count only if the leader cannot commit.
-- A report that a broker has made out of sync does not count once it is in sync, which refutes that report.
+- A report counts for the leader epoch that it names, and for the run of the server that sent it.
+- A report counts only while the server repeats it in every heartbeat.
+- Servers that are not active do not count. Those that are not in sync count only if the leader cannot commit.
+- A report that a server has made out of sync does not count once it is in sync, which refutes that report.
 - An eligible replica is elected only if its process has been in sync, because a restart may lose messages.
 - A replaced leader does not return this way until a follower is in sync, so the leadership cannot circle.
 - The proposed operation names the leader epoch too, so it changes nothing if another replica leads by then.
@@ -54,9 +54,9 @@ class _Replacement(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _StallReport:
-    """A broker's latest report of stalled leaders.
+    """A server's latest report of stalled leaders.
 
-    `out_of_sync` has the partitions in whose ISR the broker was missing since it began to report them.
+    `out_of_sync` has the partitions in whose ISR the server was missing since it began to report them.
     """
 
     broker_epoch: int
@@ -83,7 +83,7 @@ class StalledLeaderTracker:
     def record_report(
         self, broker: str, broker_epoch: int, stalled: Mapping[PartitionKey, LeaderStall], now: float
     ) -> bool:
-        """Record the stalled leaders that a broker's heartbeat reports. Return whether there are any."""
+        """Record the stalled leaders that a server's heartbeat reports. Return whether there are any."""
         earlier = self._reports.pop(broker, None)
         if stalled:
             out_of_sync = {
@@ -96,7 +96,7 @@ class StalledLeaderTracker:
         return bool(stalled)
 
     def poll(self, now: float) -> list[WithdrawReplicasOperation]:
-        """Return the operations that the caller must propose, one per stalled broker, and remember them."""
+        """Return the operations that the caller must propose, one per stalled server, and remember them."""
         self._proposed = {
             where: each for where, each in self._proposed.items() if now - each.time < self._session
         }

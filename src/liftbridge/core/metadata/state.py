@@ -1,6 +1,6 @@
 """The state machine of the cluster: the metadata as a function of all operations so far.
 
-It is pure: no clock, no randomness, no files. `apply` is deterministic, so brokers that have applied the same
+It is pure: no clock, no randomness, no files. `apply` is deterministic, so servers that have applied the same
 operations at the same indices have the same state.
 
 Invariants:
@@ -8,12 +8,12 @@ Invariants:
   nothing, not even the applied index.
 - Restoring the snapshot of any prefix and applying the rest gives the same snapshot as applying everything.
 - The UUID of a stream is never reused while the cluster remembers it. The latest deleted ones are kept. So a
-  broker that was down during a deletion can tell the directory of a deleted stream, which it may remove, from
+  server that was down during a deletion can tell the directory of a deleted stream, which it may remove, from
   an unknown one.
 - For each name, the state knows when the last stream with that name was deleted. A cursor that was set before
   that point belongs to the deleted stream, not to a recreated one. For names without a stream, only the
   latest deletions are kept.
-- Counts per broker are computed from the streams and never stored.
+- Counts per server are computed from the streams and never stored.
 - A snapshot with a higher feature level than that of this version is refused, because this version does not
   know all of its content.
 """
@@ -99,8 +99,8 @@ from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
 
 SNAPSHOT_VERSION = 1
-# The number of deleted streams whose UUIDs are remembered, so that a broker that was down can remove their
-# directories. A broker is unlikely to miss this many deletions. The UUIDs take 256 KiB in a snapshot.
+# The number of deleted streams whose UUIDs are remembered, so that a server that was down can remove their
+# directories. A server is unlikely to miss this many deletions. The UUIDs take 256 KiB in a snapshot.
 DELETED_IDS_KEPT = 16_384
 
 # The number of deleted stream names that are remembered, so that a cursor in a deleted stream is not mistaken
@@ -116,7 +116,7 @@ class SnapshotError(ValueError):
 
 
 class ClusterState:
-    """The cluster's metadata state machine, which holds streams, consumer groups, brokers and access."""
+    """The cluster's metadata state machine, which holds streams, consumer groups, servers and access."""
 
     def __init__(self) -> None:
         self._applied_index = 0
@@ -153,17 +153,17 @@ class ClusterState:
 
     @property
     def coordinated(self) -> Mapping[str, int]:
-        """A live view of the number of consumer groups that each broker coordinates."""
+        """A live view of the number of consumer groups that each server coordinates."""
         return self._groups.coordinated
 
     @property
     def brokers(self) -> Mapping[str, RegisteredBroker]:
-        """A live view of the registered brokers, including recently removed ones, keyed by id."""
+        """A live view of the registered servers, including recently removed ones, keyed by id."""
         return self._brokers.by_id
 
     @property
     def registry(self) -> BrokerRegistry:
-        """The broker registry, for elections. Callers must not change it."""
+        """The server registry, for elections. Callers must not change it."""
         return self._brokers
 
     @property
@@ -183,7 +183,7 @@ class ClusterState:
 
     @property
     def upgraded_index(self) -> int:
-        """The Raft index at which the feature level supported by all brokers last rose; 0 if unknown."""
+        """The Raft index at which the feature level supported by all servers last rose; 0 if unknown."""
         return self._upgraded_index
 
     def in_effect(self, level: int) -> bool:
@@ -213,7 +213,7 @@ class ClusterState:
         return list(newest_first)[::-1]
 
     def in_sync(self, broker: str) -> int:
-        """Return the number of partitions, including paused ones, that have the broker in their ISR."""
+        """Return the number of partitions, including paused ones, that have the server in their ISR."""
         return self._in_sync[broker]
 
     def stream(self, name: str) -> StreamRecord:
@@ -240,11 +240,11 @@ class ClusterState:
         return () if stream is None else skipped_offsets(stream, group_id, partition_id)
 
     def load(self, broker: str) -> BrokerLoad:
-        """Return a broker's replica and leader counts, which are zero for an unknown broker."""
+        """Return a server's replica and leader counts, which are zero for an unknown server."""
         return BrokerLoad(broker, self._hosted[broker], self._led[broker])
 
     def settled_load(self, broker: str) -> BrokerLoad:
-        """Return a broker's load once all leaderships have returned to their preferred brokers."""
+        """Return a server's load once all leaderships have returned to their preferred servers."""
         return BrokerLoad(broker, self._hosted[broker], self._preferred[broker])
 
     def check(self, operation: Operation) -> None:
@@ -275,7 +275,7 @@ class ClusterState:
         """Apply a committed operation, whose index must be greater than all earlier ones.
 
         For a stream operation, return the created, changed or deleted stream. For a consumer group operation,
-        return the group, which is empty if its last member has left. For a replica or broker operation,
+        return the group, which is empty if its last member has left. For a replica or server operation,
         return the outcome for each partition.
 
         Raises MetadataError, and changes nothing, if a precondition does not hold.
@@ -548,7 +548,7 @@ class ClusterState:
         return replace(stream, partitions=stream.partitions + new, key_fence=0)  # the keys have moved
 
     def _hosts(self, broker: str) -> bool:
-        """Whether a broker has a replica of any partition, including paused ones."""
+        """Whether a server has a replica of any partition, including paused ones."""
         return any(
             broker in partition.replicas
             for stream in self._streams.values()

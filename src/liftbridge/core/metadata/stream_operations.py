@@ -165,7 +165,7 @@ class EraseMessagesOperation:
 
     Attributes:
         leader_epoch: the epoch of the leader that verified that the offsets are committed.
-        confirmed: the number of the partition's erasures that all brokers in `confirmed_by` have completed.
+        confirmed: the number of the partition's erasures that all servers in `confirmed_by` have completed.
         ids, keys, whole_keys, inherited: as in `ErasedOffsetList`. With `whole_keys`, no offset is needed.
         keeps_earlier: whether the partition keeps the erasures that leave its list, from now on.
     """

@@ -1,4 +1,4 @@
-"""Chooses the successors for the partitions of a broker that gives up its leaderships."""
+"""Chooses the successors for the partitions of a server that gives up its leaderships."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.replica_operations import LeaderChange
 from liftbridge.core.metadata.state import ClusterState
 
-# Brokers apply an operation without yielding to other tasks.
+# Servers apply an operation without yielding to other tasks.
 MAX_WITHDRAWN = 4096
 
 
 def successors(
     state: ClusterState, broker: str, available: Container[str], impairment: Impairment | None = None
 ) -> list[LeaderChange]:
-    """Return leader changes that hand a broker's partitions to other in-sync replicas, where possible.
+    """Return leader changes that hand a server's partitions to other in-sync replicas, where possible.
 
     Arguments:
-        available: the brokers that could lead now.
-        impairment: if given, the broker keeps the partitions for which no replica is better than that.
+        available: the servers that could lead now.
+        impairment: if given, the server keeps the partitions for which no replica is better than that.
     """
     leader_counts = {each: state.load(each).leaders for each in state.brokers}
     ranker = LeaderCandidateRanker(state.registry, leader_counts)

@@ -1,16 +1,16 @@
-"""Knows which brokers fail together, and has the one rule by which replicas and Raft voters are spread.
+"""Knows which servers fail together, and has the one rule by which replicas and Raft voters are spread.
 
-Brokers fail together if they share a zone or a machine. A broker without a zone is in a zone of its machine,
-and a broker whose machine is unknown has a machine to itself.
+Servers fail together if they share a zone or a machine. A server without a zone is in a zone of its machine,
+and a server whose machine is unknown has a machine to itself.
 
-A new replica goes to the broker that comes first by these criteria (`Topology.best`):
+A new replica goes to the server that comes first by these criteria (`Topology.best`):
 
 1. It is neither unfit nor unreachable.
 2. Its zone has the fewest of the partition's other replicas.
 3. Its machine has the fewest of them.
 4. It has the least load.
 
-None of them is a condition, so too few zones never prevent a placement. If all brokers are apart, or all are
+None of them is a condition, so too few zones never prevent a placement. If all servers are apart, or all are
 together, only the first and the last decide.
 
 Invariant: the topology affects only which operations are proposed, never how they are applied.
@@ -24,15 +24,15 @@ from typing import TypeAlias
 
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 
-# Returns the load of a broker as a sort key.
+# Returns the load of a server as a sort key.
 Load: TypeAlias = Callable[[str], tuple[int, ...]]
 
 
 class FailureDomains:
-    """A division of the brokers into groups that fail together. `domains` has the group of each broker.
+    """A division of the servers into groups that fail together. `domains` has the group of each server.
 
     Attributes:
-        matters: whether some brokers share a group, but not all.
+        matters: whether some servers share a group, but not all.
     """
 
     def __init__(self, domains: Mapping[str, str]) -> None:
@@ -41,24 +41,24 @@ class FailureDomains:
         self.matters = 1 < len(self._sizes) < len(domains)
 
     def shared(self, broker: str, others: Iterable[str]) -> int:
-        """Return how many of `others` fail together with a broker, not counting the broker itself."""
+        """Return how many of `others` fail together with a server, not counting the server itself."""
         domain = self._domains.get(broker)
         return sum(each != broker and self._domains.get(each) == domain for each in others)
 
     def most_lost(self, brokers: Iterable[str]) -> int:
-        """Return how many of some brokers the failure of one group can take."""
+        """Return how many of some servers the failure of one group can take."""
         return max(Counter(self._domains.get(each, each) for each in brokers).values(), default=0)
 
     def can_spread(self, count: int, spare: int) -> bool:
-        """Whether `count` brokers can be chosen so that no group has more than `spare` of them."""
+        """Whether `count` servers can be chosen so that no group has more than `spare` of them."""
         return sum(min(size, spare) for size in self._sizes) >= count
 
 
 class Topology:
-    """The zones and machines of the brokers.
+    """The zones and machines of the servers.
 
     Attributes:
-        avoided: the brokers that get a replica only for lack of others: unfit and `unreachable` ones.
+        avoided: the servers that get a replica only for lack of others: unfit and `unreachable` ones.
     """
 
     def __init__(self, brokers: Iterable[RegisteredBroker] = (), unreachable: Iterable[str] = ()) -> None:
@@ -72,7 +72,7 @@ class Topology:
         self._levels = [level for level in (self.zones, self.machines) if level.matters]
 
     def crowding(self, broker: str, others: Collection[str]) -> list[int]:
-        """Return a sort key that is lowest for the broker that is furthest apart from `others`."""
+        """Return a sort key that is lowest for the server that is furthest apart from `others`."""
         return [level.shared(broker, others) for level in self._levels]
 
     def suitable(self, candidates: Iterable[str], others: Collection[str]) -> list[str]:

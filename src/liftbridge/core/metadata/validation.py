@@ -108,12 +108,12 @@ def resolve_replication_factor(requested: int, brokers: int, marked: int = 0, do
     """Return the number of replicas of each partition of a new stream.
 
     Arguments:
-        requested: as in the request, except that the caller has replaced 0. -1 means every broker.
-        brokers: number of brokers that take new partitions.
-        marked: number of brokers that take none because an operator is draining or removing them.
-        down: number of brokers that take none because they are stopping, dead or starting.
+        requested: as in the request, except that the caller has replaced 0. -1 means every server.
+        brokers: number of servers that take new partitions.
+        marked: number of servers that take none because an operator is draining or removing them.
+        down: number of servers that take none because they are stopping, dead or starting.
 
-    Raises MetadataError INVALID_ARGUMENT for any other number below 1, or one above the number of brokers.
+    Raises MetadataError INVALID_ARGUMENT for any other number below 1, or one above the number of servers.
     """
     assert brokers >= 1, brokers
     if requested == -1:

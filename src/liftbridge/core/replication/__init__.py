@@ -1,6 +1,6 @@
 """Replication of partitions: pure state machines for a leader and for a follower.
 
-The state machines do no I/O and read no clock. The broker passes them the messages that it receives and
+The state machines do no I/O and read no clock. The server passes them the messages that it receives and
 carries out the actions that they return. Each serves one partition in one role and one leader epoch. A new
 epoch gets a new state machine, which inherits nothing from the previous one. Their base classes in
 `native/replication` have the rules that run for each batch.
@@ -21,16 +21,16 @@ On the follower:
 On the leader: write the start of the epoch to the log, then create a `LeaderStateMachine`. After each local
 append or sync, call `commit()`; `acks()` returns which acks may be sent. Call `propose()` periodically and
 after `handle_fetch()`, send its `IsrChange` to the controller in an `AlterIsrOperation`, and pass the result
-to `resolve()`. Pass every metadata change to `apply_metadata()`, which returns whether this broker
+to `resolve()`. Pass every metadata change to `apply_metadata()`, which returns whether this server
 is still the leader.
 
-A broker takes a role only from metadata that contains its current registration. Having been the leader before
+A server takes a role only from metadata that contains its current registration. Having been the leader before
 a restart does not prove that its disk still has the data.
 
 Offsets: a *next* or *synced* offset is the one after the last record, as in the log. A *high watermark* and
 an acked offset are those of the record itself, and -1 before the first.
 
 Epochs: a leader epoch is an index in the metadata log, greater than 0; a log without batches has epoch 0. A
-broker epoch is the index of the broker's registration. The follower's broker numbers the fetch sessions and
+broker epoch is the index of the server's registration. The follower's server numbers the fetch sessions and
 never reuses a number (`follower.sessions_of`).
 """

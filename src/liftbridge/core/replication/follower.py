@@ -111,9 +111,9 @@ Action: TypeAlias = (
 
 
 def sessions_of(broker_epoch: int) -> Iterator[int]:
-    """Return the session numbers for all partitions of a broker.
+    """Return the session numbers for all partitions of a server.
 
-    A restarted broker uses new numbers, because data sent to its previous process may still arrive.
+    A restarted server uses new numbers, because data sent to its previous process may still arrive.
     """
     return count(broker_epoch << 24)
 
@@ -125,9 +125,9 @@ class FollowerStateMachine(FollowerStateMachineBase):
     `on_appended`, `position` and `changed_position`.
 
     Arguments:
-        partition: the partition in the metadata, which another broker leads.
+        partition: the partition in the metadata, which another server leads.
         high_watermark: the last known high watermark.
-        sessions: the result of `sessions_of`, shared by all followers on this broker.
+        sessions: the result of `sessions_of`, shared by all followers on this server.
 
     Attributes:
         leader_start: the start of the leader's log, as last received.
@@ -245,7 +245,7 @@ class FollowerStateMachine(FollowerStateMachineBase):
             return self._restart_session() if message.session == self._session else NOTHING
         self._session = None
         # Retry if the leader's metadata may be lagging: it does not know this leader epoch or this replica
-        # yet. Any other rejection means that this broker's own metadata is outdated.
+        # yet. Any other rejection means that this server's own metadata is outdated.
         retry = message.reason in (FenceReason.UNKNOWN_LEADER_EPOCH, FenceReason.NOT_A_REPLICA)
         return WaitForMetadataAction(message.reason, retry)
 

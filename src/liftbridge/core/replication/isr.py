@@ -10,10 +10,10 @@ A rejected proposal has no effect. A proposal that timed out may still be applie
 maximal ISR until the partition epoch changes.
 
 A replica is added once it has everything that may be committed. Its position, reported in this leader epoch,
-must include the high watermark and the start of the epoch. Its broker must be active under the broker epoch
+must include the high watermark and the start of the epoch. Its server must be active under the broker epoch
 that it reported. It must have caught up recently, or it would soon be removed again. If it has left the ISR,
 it must have caught up since then. Older reports do not count, because a replica often reports a complete log
-just before that log fails. The replica of an impaired broker is added only while the partition needs it
+just before that log fails. The replica of an impaired server is added only while the partition needs it
 (`core/metadata/impairments.py`).
 
 A replica is removed if it has not caught up within the maximum lag, and sooner if its link is broken
@@ -63,10 +63,10 @@ class IsrTracker:
     """The ISR of a partition, as its leader sees it.
 
     Arguments:
-        broker: id of the leader's broker.
+        broker: id of the leader's server.
         stream_id: UUID of the stream.
         partition: the partition in the metadata.
-        broker_epochs: the epochs of all active brokers.
+        broker_epochs: the epochs of all active servers.
         max_lag: how long a member may lag, in the same unit as `now`.
 
     Attributes:
@@ -115,7 +115,7 @@ class IsrTracker:
 
     @property
     def successors(self) -> frozenset[str]:
-        """The brokers that could become the next leader in a clean election.
+        """The servers that could become the next leader in a clean election.
 
         These are the possible ISR members, and the eligible leader replicas (ELR), which can lead if the
         whole ISR is down.
@@ -123,7 +123,7 @@ class IsrTracker:
         return self.maximal.union(self._partition.elr) - {self._broker}
 
     def apply_metadata(self, partition: PartitionRecord, broker_epochs: Mapping[str, int]) -> None:
-        """Handle a change of the metadata: the partition and the active brokers."""
+        """Handle a change of the metadata: the partition and the active servers."""
         self._broker_epochs = broker_epochs
         self._not_before = float("-inf")
         if partition.epoch > self._partition.epoch:
@@ -144,7 +144,7 @@ class IsrTracker:
     ) -> IsrChange | None:
         """Return the change of the ISR that should be proposed; None if there is none or one is in progress.
 
-        The caller proposes it and reports the outcome to `resolve`. The brokers in `unneeded` are not added,
+        The caller proposes it and reports the outcome to `resolve`. The servers in `unneeded` are not added,
         and those in `leaving` are removed.
         """
         if self._pending is not None or now < self._not_before:

@@ -18,8 +18,8 @@ offsets from earlier leaders that this leader does not yet know to be committed.
 
 Invariants:
 - The high watermark never decreases, and is below the end of the leader's log.
-- A fetch position from another leader epoch, an earlier run of a broker, an earlier session or an unknown
-  broker changes nothing and is answered with `FetchFencedResponse`. So is that of a log with a newer epoch.
+- A fetch position from another leader epoch, an earlier run of a server, an earlier session or an unknown
+  server changes nothing and is answered with `FetchFencedResponse`. So is that of a log with a newer epoch.
 - With fewer committed in-sync replicas than the partition requires, nothing is committed.
 - During a handover, and while a proposed change of the leader can still be applied, no message is acked
   before it is committed. `lacking_acked` then only decreases.
@@ -77,15 +77,15 @@ class LeaderStateMachine(LeaderStateMachineBase):
         partition: the partition in the metadata; its leader is `broker`.
         log: the leader's log, whose last batch must be the start of the leader epoch.
         high_watermark: the last known high watermark.
-        broker_epochs: the epochs of the active brokers.
+        broker_epochs: the epochs of the active servers.
         max_lag: how long an in-sync replica may lag, in the same unit as `now`.
 
     Attributes, all read only:
         high_watermark: the last committed offset; -1 for none.
         retired: whether it has stepped down.
         isr: the in-sync replicas.
-        followers: the known state of the followers, by broker.
-        broker_epochs: the known epochs of the active brokers.
+        followers: the known state of the followers, by server.
+        broker_epochs: the known epochs of the active servers.
         under_min_isr: whether the ISR is too small to commit, so that messages with ack policy ALL may be
             refused.
         may_be_replaced: whether a change of the leader that this one has proposed can still be applied.
@@ -210,7 +210,7 @@ class LeaderStateMachine(LeaderStateMachineBase):
             progress.followed(since, self._end(), self._durable)
 
     def followed_at(self, brokers: Iterable[str]) -> list[float]:
-        """Return the latest time at which each broker is known to have followed this leader."""
+        """Return the latest time at which each server is known to have followed this leader."""
         return [
             self.followers[broker].followed_at if broker in self.followers else NEVER for broker in brokers
         ]
@@ -313,9 +313,9 @@ class LeaderStateMachine(LeaderStateMachineBase):
     def apply_metadata(
         self, partition: PartitionRecord | None, broker_epochs: Mapping[str, int], now: float
     ) -> bool:
-        """Apply a metadata change, which may move the high watermark. Returns whether the broker still leads.
+        """Apply a metadata change, which may move the high watermark. Returns whether the server still leads.
 
-        `partition` is None if it was deleted. `broker_epochs` has the epochs of the active brokers.
+        `partition` is None if it was deleted. `broker_epochs` has the epochs of the active servers.
         """
         if partition is None or (partition.leader, partition.leader_epoch) != (self.broker, self.epoch):
             # Do not step down for an older leader epoch, which a delayed proposal outcome may carry.

@@ -4,12 +4,12 @@ A disconnected leader does not learn that another one was elected. Anything that
 such as advancing the high watermark, stops by itself. Acks with policy LEADER and reads from the leader need
 no other replica, so they stop when the lease expires.
 
-The controller declares a broker dead when no heartbeat has arrived for the session timeout. The lease is
+The controller declares a server dead when no heartbeat has arrived for the session timeout. The lease is
 shorter than that timeout and counts from the moment at which the confirmed heartbeat was sent. A silent
 leader is therefore not replaced before its lease expires; the difference between the two durations is the
 tolerance for clock drift. The controller responds only after a majority has confirmed, since the heartbeat
-arrived, that it is still the controller. The broker counts a response only once it has applied as much
-metadata as the controller had, so a broker that was fenced knows which leaderships it has lost.
+arrived, that it is still the controller. The server counts a response only once it has applied as much
+metadata as the controller had, so a server that was fenced knows which leaderships it has lost.
 
 While a controller is being elected, a leader continues as long as all other in-sync and eligible replicas
 confirm within the lease duration that they follow it. The next leader is one of those replicas, unless the
@@ -32,7 +32,7 @@ from liftbridge.core.replication.messages import NEVER
 
 
 class PartitionLeaderLease:
-    """The lease of a broker for all partitions that it leads.
+    """The lease of a server for all partitions that it leads.
 
     Arguments:
         duration: in the same unit as `now`; shorter than the session timeout.

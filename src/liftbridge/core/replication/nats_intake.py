@@ -6,12 +6,12 @@ message from NATS:
 | state | the replica | a message is |
 |---|---|---|
 | `IDLE` | has no subscriptions | |
-| `LISTENING` | follows | held by the standby until the log has it, or dropped if its publisher will retry |
+| `LISTENING` | follows | held in the buffer until the log has it, or dropped if its publisher will retry |
 | `REFUSING` | is named leader, but has no usable log | refused |
 | `STARTING` | is taking over | queued behind the messages that the old leader holds |
-| `MERGING` | is taking over, and may receive the same messages as the old leader | held by the standby |
-| `RECOVERING` | leads, and may lack older messages | held by the standby |
-| `BLOCKED` | leads, and cannot write | held by the standby, or refused if its publisher will retry |
+| `MERGING` | is taking over, and may receive the same messages as the old leader | held in the buffer |
+| `RECOVERING` | leads, and may lack older messages | held in the standby buffer |
+| `BLOCKED` | leads, and cannot write | held in the standby buffer, or refused if its publisher will retry |
 | `STORING` | leads | stored |
 | `TRANSFERRING` | is transferring its leadership | queued for its successor |
 
@@ -20,7 +20,7 @@ from NATS, unless that could mean waiting for NATS itself. They then *pass* thos
 the messages of different publishers have no order before their acks.
 
 Invariants:
-- Among messages from NATS, held ones come first. Once a leader's standby holds messages, only `RECOVERED`
+- Among messages from NATS, held ones come first. Once a leader's buffer holds messages, only `RECOVERED`
   leads back to `STORING`.
 - A takeover counts as free of gaps only if it is the partition's first, or if the old leader passes on the
   messages that it holds.
@@ -54,8 +54,8 @@ class IntakeEvent(Enum):
     START = auto()
     START_MERGE = auto()
     STARTED = auto()
-    # A leader without listeners has nowhere to recover from, so the next two never take it out of `STORING`.
-    FALL_BEHIND = auto()  # a listener may have messages that the leader lacks, or has them in a better order
+    # A leader without standbys has nowhere to recover from, so the next two never take it out of `STORING`.
+    FALL_BEHIND = auto()  # a standby may have messages that the leader lacks, or has them in a better order
     WRITE_FAILED = auto()
     WRITABLE = auto()
     RECOVERED = auto()  # the missing messages are stored or reported as lost, and the held ones are stored
@@ -66,10 +66,10 @@ class IntakeEvent(Enum):
 _S = IntakeState
 NOT_LEADING = frozenset({_S.IDLE, _S.LISTENING, _S.REFUSING})
 LEADING = frozenset(IntakeState) - NOT_LEADING
-# The states in which the sink queues messages unchanged, and those in which a leader's standby holds them.
+# The states in which the sink queues messages unchanged, and those in which a leader's buffer holds them.
 QUEUEING = frozenset({_S.STARTING, _S.TRANSFERRING})
 HOLDING = frozenset({_S.MERGING, _S.RECOVERING, _S.BLOCKED})
-# A new leader is in one of the first two states until it has drained its standby and found its predecessor.
+# A new leader is in one of the first two states until it has drained its buffer and found its predecessor.
 PASSABLE = frozenset({_S.IDLE, _S.LISTENING, _S.MERGING, _S.RECOVERING})
 
 

@@ -1,17 +1,17 @@
 """Decides when a replica that listens on NATS has every message that its log lacks, and which it may drop.
 
-A listener adds the messages that it receives from NATS, and the records of its log, to a buffer in which each
-record cancels an identical message (`native/wire/standby.pxi`). At regular intervals, the listener reads
+A standby adds the messages that it receives from NATS, and the records of its log, to a buffer in which each
+record cancels an identical message (`native/wire/standby.pxi`). At regular intervals, the standby reads
 everything that NATS has sent it, and takes a *sample* of the buffer's position. It then asks the leader for a
 *checkpoint*: the end of the leader's log, after the leader has also read everything from NATS. Once that
 offset is committed, the leader has handled all messages before the sample, except for any that NATS delivered
-to the leader later than to the listener.
+to the leader later than to the standby.
 
-A listener subscribes while messages are flowing, so its log gets records of messages that it never received.
+A standby subscribes while messages are flowing, so its log gets records of messages that it never received.
 Such a record could cancel an identical later message, which would then be lost. Two checkpoints *align* the
-buffer to prevent that. The listener has received the message of every record after the first checkpoint, so
+buffer to prevent that. The standby has received the message of every record after the first checkpoint, so
 it repeats the matching with only those records. The second checkpoint tells it which of the remaining
-messages are already stored. Servers and NATS may lag more than usual, so the listener waits for messages in
+messages are already stored. Servers and NATS may lag more than usual, so the standby waits for messages in
 flight after the first checkpoint, and the leader waits for them before the second.
 
 A message is *doubtful* if it may be stored although no record has cancelled it.
@@ -20,10 +20,10 @@ A message is *doubtful* if it may be stored although no record has cancelled it.
 |---|---|---|
 | a doubtful message | `USUAL_SKEW`; at once with the leader's NATS server | its record was ignored |
 | another message | `MAX_SKEW` | the leader has missed it, which is a gap |
-| a record | `MAX_SKEW` | this listener has missed a message, and aligns again |
+| a record | `MAX_SKEW` | this standby has missed a message, and aligns again |
 
 Invariants:
-- Only a committed checkpoint lets a listener forget an unmatched message, so it forgets none while the leader
+- Only a committed checkpoint lets a standby forget an unmatched message, so it forgets none while the leader
   is down.
 - Nothing is released during an alignment.
 - No clocks of different servers are compared.
@@ -63,8 +63,8 @@ class _Checkpoint(NamedTuple):
 _NO_SAMPLE = _Sample(-math.inf, 0)
 
 
-class ListenerState:
-    """What a listener knows about its buffer. It lasts as long as the subscriptions are uninterrupted.
+class StandbyState:
+    """What a standby knows about its buffer. It lasts as long as the subscriptions are uninterrupted.
 
     Attributes:
         covered_until: when the newest committed checkpoint was requested, or None. The leader has stored what
@@ -111,7 +111,7 @@ class ListenerState:
         return next((sample for sample in reversed(self._samples) if sample.time <= time), _NO_SAMPLE)
 
     def sample(self, began: float, now: float) -> None:
-        """Take a sample. The listener has read everything that NATS had sent it by the time `began`."""
+        """Take a sample. The standby has read everything that NATS had sent it by the time `began`."""
         unheard = self._buffer.forget_records(self._sample_at(began - MAX_SKEW).position)
         if (unheard and self._is_complete) or self._buffer.evicted != self._evicted:
             self._is_complete = False
@@ -134,7 +134,7 @@ class ListenerState:
         """Record the current leader's response to a checkpoint request sent at the time `asked`.
 
         Arguments:
-            heard: for a first checkpoint, a time by which the listener had received the messages below `end`.
+            heard: for a first checkpoint, a time by which the standby had received the messages below `end`.
             same_nats: whether both receive from the same NATS server.
             generation: changes when the leader may have stored messages twice. Their records have then
                 cancelled other messages.
@@ -154,7 +154,7 @@ class ListenerState:
     def commit(self, committed: int) -> tuple[int, int] | None:
         """Handle the commit of the offsets below `committed`: apply a checkpoint and release messages.
 
-        Returns the period in which this listener has received messages that the leader has missed, if any.
+        Returns the period in which this standby has received messages that the leader has missed, if any.
         """
         checkpoint = self._uncommitted
         missed = None
@@ -204,10 +204,10 @@ def interleave(
     matches: Iterable[tuple[int, int]],
     awaited: Iterable[tuple[int, bytes]],
 ) -> Iterator[bytes]:
-    """Yield a listener's messages, and between them the awaited ones, which only the leader holds.
+    """Yield a standby's messages, and between them the awaited ones, which only the leader holds.
 
     Arguments:
-        recovered: the listener's messages, each after its hash.
+        recovered: the standby's messages, each after its hash.
         matches: the hashes and the positions of the leader's copies of those. It has missed the others.
         awaited: the positions and the messages. Each goes before the first one that the leader heard later.
     """

@@ -238,7 +238,7 @@ def judge_truncation(
 # -- may its files go?
 
 Confirmations = dict[tuple[str, int], OffsetRanges]
-"""By broker id and epoch, the offsets for which a replica has confirmed that it needs no departing copy."""
+"""By server id and epoch, the offsets for which a replica has confirmed that it needs no departing copy."""
 
 
 class ReadReport(NamedTuple):
@@ -260,9 +260,9 @@ class ReadReport(NamedTuple):
 def witnesses(
     partition: PartitionRecord, brokers: Mapping[str, RegisteredBroker], own: str
 ) -> list[RegisteredBroker]:
-    """Return the brokers that have to confirm the messages of `own`: the others that run and are in sync.
+    """Return the servers that have to confirm the messages of `own`: the others that run and are in sync.
 
-    Replicas that are out of sync copy from those. A broker with the Raft node id of `own` does not count,
+    Replicas that are out of sync copy from those. A server with the Raft node id of `own` does not count,
     because it is the same server under an earlier id.
     """
     node = brokers[own].node_id if own in brokers else 0
@@ -294,7 +294,7 @@ def may_delete(
     brokers: Mapping[str, RegisteredBroker],
     own: str,
 ) -> bool:
-    """Whether the broker `own` may delete its copy, which has the offsets `held`."""
+    """Whether the server `own` may delete its copy, which has the offsets `held`."""
     if own in partition.replicas:
         return False
     if not (others := witnesses(partition, brokers, own)):

@@ -70,7 +70,7 @@ cdef const uint8_t* _original_field(const uint8_t* p, const uint8_t* end, origin
 
 
 cdef class GoServerLogParser:
-    """A parser that converts one partition's log files of the original Go server into batches.
+    """A parser that converts one partition's log files of the original server into batches.
 
     Arguments:
         decrypt: returns the plain form of a stored value. None if no value is encrypted.

@@ -1,4 +1,4 @@
-# Encodes the messages between leaders and followers for the link between their brokers.
+# Encodes the messages between leaders and followers for the link between their servers.
 #
 # A link is an ordered byte stream that carries many partitions. Each partition is declared once and is then identified
 # by a short number, its alias. Within a session only changed fields are sent, and both ends remember the last values.

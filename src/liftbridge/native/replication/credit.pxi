@@ -1,6 +1,6 @@
 # Flow control on a link: how much the leader may still send, and which partition sends next.
 #
-# A link connects a follower's broker to a leader's broker and carries all their partitions. Its credit is what remains
+# A link connects a follower's server to a leader's server and carries all their partitions. Its credit is what remains
 # of its window (broker/peers/link_window.py). The window is kept short, so whatever has to wait does so here, where a
 # partition with little to send can go first.
 #

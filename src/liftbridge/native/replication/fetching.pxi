@@ -9,7 +9,7 @@ cdef class ReplicaFetcherBase:
 
     cdef readonly PartitionReplicator _server
     cdef readonly ReplicaLog partition
-    cdef NatsIntake listener
+    cdef NatsIntake intake
     cdef readonly Log _log
     cdef LogWriter writer
     cdef DeduplicationState deduplication
@@ -20,12 +20,12 @@ cdef class ReplicaFetcherBase:
     cdef public int64_t _asked_removals_end
 
     def __init__(
-        self, PartitionReplicator server, ReplicaLog partition, NatsIntake listener,
+        self, PartitionReplicator server, ReplicaLog partition, NatsIntake intake,
         FollowerStateMachineBase machine not None,
     ):
         self._server = server
         self.partition = partition
-        self.listener = listener
+        self.intake = intake
         self.machine = machine
         self._log = partition.log
         self.writer = self._log.writer
@@ -47,8 +47,8 @@ cdef class ReplicaFetcherBase:
             self._act(action, message)
         if not self._stopped:
             self.partition.advance(self.machine._high_watermark)
-            if self.listener.standby is not None:
-                self.listener.committed()
+            if self.intake.standby is not None:
+                self.intake.committed()
             if self.machine.copied != copied:
                 self.partition.set_copied(self.machine.copied)
             if self.machine.leader_start > leader_start:
@@ -66,8 +66,8 @@ cdef class ReplicaFetcherBase:
             self._report_failed_append(error)
             return
         finally:  # after an error, some of the batches may be in the log
-            if self.listener.standby is not None and not self._stopped:
-                self.listener.appended(received, count)
+            if self.intake.standby is not None and not self._stopped:
+                self.intake.appended(received, count)
         self._server.other_appends += 1
         self.machine.on_appended()
         if self.deduplication.unsaved_removals_end > self._asked_removals_end:

@@ -41,7 +41,7 @@ cdef class LeaderStateMachineBase:
 
     cdef object fence(self, FetchPosition fetch):
         if fetch.leader_epoch > self.epoch or fetch.last_epoch > self.epoch:
-            # Checked before `retired`, because this broker may have been re-elected without knowing it yet.
+            # Checked before `retired`, because this server may have been re-elected without knowing it yet.
             return FenceReason.UNKNOWN_LEADER_EPOCH
         if self.retired:
             return FenceReason.NOT_LEADING
@@ -118,7 +118,7 @@ cdef class LeaderStateMachineBase:
         return self._acks.limits(self._end(), self.high_watermark, acks_ahead, now < lease.until)
 
     cpdef bint has_lease(self, PartitionLeaderLease lease, double now) except -1:
-        """Whether the lease is valid, so that the leader may send acks without consulting other brokers."""
+        """Whether the lease is valid, so that the leader may send acks without consulting other servers."""
         if self.retired or self.may_be_replaced:
             return False
         return now < lease.until or lease.is_valid(now, self.followed_at(self.isr.successors))
@@ -134,5 +134,5 @@ cdef class LeaderStateMachineBase:
         raise NotImplementedError
 
     def followed_at(self, brokers):
-        """Return the latest time at which each broker is known to have followed this leader."""
+        """Return the latest time at which each server is known to have followed this leader."""
         raise NotImplementedError

@@ -26,7 +26,7 @@ cdef class AckEncoder:
     cdef ByteBuffer refused  # the negative acks that are ready to be sent
     cdef ByteBuffer answer  # an ack in the form of JetStream
     cdef uint64_t unsendable  # acks without a valid inbox, or too large for NATS
-    cdef object has_listeners  # see `PendingAcks.set_listeners`
+    cdef object has_standbys  # see `PendingAcks.set_standbys`
 
     # Add a negative ack to `refused`, if the message has an inbox.
     cdef int refuse(self, const IncomingMessage* message, const Refusal* refusal, int64_t now) except -1 nogil

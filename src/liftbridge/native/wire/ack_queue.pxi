@@ -45,9 +45,9 @@ cdef class AckEncoder:
                 return 0
         if not message.envelope.inbox_length:
             return 0
-        if message.may_be_held and self.has_listeners is not None and is_leader_failure(refusal):
+        if message.may_be_held and self.has_standbys is not None and is_leader_failure(refusal):
             with gil:
-                if self.has_listeners():
+                if self.has_standbys():
                     return self.add_unknown_outcome(message, refusal, now)
         return self.add_refusal(message, refusal, now)
 

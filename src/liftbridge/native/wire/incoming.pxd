@@ -31,7 +31,7 @@ cdef struct IncomingMessage:
     bint is_exclusive  # whether no other stream can check its conditions
     bint is_misplaced  # whether its key belongs to another partition
     bint is_no_ack  # see standby.pxi
-    bint may_be_held  # whether a listener may regard it as a no-ack message, even if this server does not
+    bint may_be_held  # whether a standby may regard it as a no-ack message, even if this server does not
     # The results of the steps of `PartitionSink.store`:
     bint has_new_id
     int64_t offset  # where it would be stored

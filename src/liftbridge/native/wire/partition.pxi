@@ -145,7 +145,7 @@ cdef class PartitionSink(SubscriptionSink):
             if message.envelope.headers.ttl == TTL_NONE:
                 message.envelope.headers.ttl = self.ttl
         message.is_no_ack = self.classifier.is_no_ack(&message, self.checker.check_offsets)
-        # The metadata of a listener may have a second stream on this subject before that of this server does.
+        # The metadata of a standby may have a second stream on this subject before that of this server does.
         message.may_be_held = message.is_no_ack or not (message.is_addressed or message.envelope.append.conditional)
         if self.standby is not None and self.offer_to_standby(message, &delivery):
             bytes_clear(&self.headers)

@@ -58,12 +58,12 @@ cdef class PendingAcks:
         self.encoder.json_data = <const uint8_t*> PyBytes_AS_STRING(name)
         self.encoder.json_length = len(name)
 
-    def set_listeners(self, has_listeners) -> None:
+    def set_standbys(self, has_standbys) -> None:
         """Set the function that returns whether the partition's followers may be listening on NATS.
 
         While they may, a temporary refusal of a message that they could hold reports an unknown outcome.
         """
-        self.encoder.has_listeners = has_listeners
+        self.encoder.has_standbys = has_standbys
 
     # -- queueing
 

@@ -58,7 +58,7 @@ class SubjectAnchors:
             self._connection.subscriptions.unsubscribe(self._sids.pop(subject))
 
     def _drop_if_refused(self, subject: str, refusal: str) -> None:
-        if refusal:  # retries would compete with those of listening followers for `max_subscriptions`
+        if refusal:  # retries would compete with those of standbys for `max_subscriptions`
             self._connection.subscriptions.unsubscribe(self._sids[subject])
             text = "leaf nodes may drop a message on %r in a failover, as NATS refuses a subscription: %s"
             logger.warning(text, subject, refusal)

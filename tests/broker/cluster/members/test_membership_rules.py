@@ -1,4 +1,4 @@
-"""Changes of Raft membership, computed from current members and registered brokers."""
+"""Changes of Raft membership, computed from current members and registered servers."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ THREE = brokers(a=(1, ACTIVE), b=(2, ACTIVE), c=(3, ACTIVE))
             0,
             [RemoveRaftNodeAction(2), AddLearnerAction(20)],
         ),
-        # A broker has gone for good.
+        # A server has gone for good.
         (
             members([1, 2, 3]),
             brokers(a=(1, ACTIVE), b=(2, REMOVED), c=(3, ACTIVE)),
@@ -87,7 +87,7 @@ THREE = brokers(a=(1, ACTIVE), b=(2, ACTIVE), c=(3, ACTIVE))
             [DemoteVoterAction(2)],
         ),
         (members([1, 2, 3]), brokers(a=(1, ACTIVE), b=(2, FENCED), c=(3, ACTIVE)), 3, []),
-        # The leader stays, whatever is known of it: it was begun before brokers registered.
+        # The leader stays, whatever is known of it: it was begun before servers registered.
         (members([1, 2, 3]), brokers(b=(2, ACTIVE), c=(3, ACTIVE)), 0, []),
         # A removal has left an even number.
         (members([1, 2]), brokers(a=(1, ACTIVE), b=(2, ACTIVE)), 0, [DemoteVoterAction(2)]),
@@ -152,7 +152,7 @@ CONDITIONS = {
         ("AAA", "AF", "", 0, ""),
         ("AAA", "AA", "", 3, ""),
         ("AF", "A", "", 0, "+3"),
-        # A marked voter is replaced before a dead one, but not by another marked broker.
+        # A marked voter is replaced before a dead one, but not by another marked server.
         ("ADF", "A", "", 3, "+4"),
         ("ADA", "R", "", 3, ""),
         # A dead voter loses its vote only if it is in the way and a majority is active.
@@ -219,7 +219,7 @@ def test_membership_changes_converge(voters, learners, states, most, marked, pla
 
 
 def in_zones(zones: str, field: str = "zone") -> dict[str, RegisteredBroker]:
-    """Active brokers with the nodes 1, 2 and so on, one for each letter."""
+    """Active servers with the nodes 1, 2 and so on, one for each letter."""
     found = brokers(**{f"b{node}": (node, ACTIVE) for node in range(1, len(zones) + 1)})
     return {name: replace(each, **{field: zones[each.node_id - 1]}) for name, each in found.items()}
 

@@ -1,13 +1,13 @@
-"""The session of this broker: the heartbeats that it sends, and the lease that it gets for them.
+"""The session of this server: the heartbeats that it sends, and the lease that it gets for them.
 
-Each broker, including the controller itself, sends a heartbeat to the controller (`sessions.py`) twice a
-second. It says whether the broker takes leaderships, and whether it is leaving. The response renews the
-broker's lease, which lets it lead partitions without further confirmation (`core/replication/lease.py`).
+Each server, including the controller itself, sends a heartbeat to the controller (`sessions.py`) twice a
+second. It says whether the server takes leaderships, and whether it is leaving. The response renews the
+server's lease, which lets it lead partitions without further confirmation (`core/replication/lease.py`).
 
 Invariants:
-- A lease starts at the time at which the heartbeat was sent. The broker must also have applied everything
+- A lease starts at the time at which the heartbeat was sent. The server must also have applied everything
   that the controller had applied when it answered. Otherwise it might not know that it was fenced.
-- A restarted broker becomes active only when each of its replicas in an ISR is proven complete or has left
+- A restarted server becomes active only when each of its replicas in an ISR is proven complete or has left
   the ISR. Otherwise it could be elected before the leader notices that its disk has lost data.
 
 Tests: tests/virtual/test_virtual_sessions.py.
@@ -38,7 +38,7 @@ from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.proto import internal_pb2
 
-# After a restart, how often a broker checks whether its replicas in the ISR are known to have all committed
+# After a restart, how often a server checks whether its replicas in the ISR are known to have all committed
 # messages. It cannot become active before that.
 PROOF_POLL_INTERVAL = 0.05
 # The maximum number of partitions with a stalled leader that one heartbeat reports. Any others are reported
@@ -47,10 +47,10 @@ STALLED_PER_HEARTBEAT = 1024
 
 
 class HeartbeatSender:
-    """Keeps the session of this broker. Call `run`.
+    """Keeps the session of this server. Call `run`.
 
     Attributes:
-        wait_reason: why the controller does not accept this broker yet. Empty when it does.
+        wait_reason: why the controller does not accept this server yet. Empty when it does.
         heartbeat_seconds: how long the controller took to answer the last heartbeat.
     """
 
@@ -80,7 +80,7 @@ class HeartbeatSender:
 
     @property
     def active(self) -> bool:
-        """Whether this broker is registered and not fenced."""
+        """Whether this server is registered and not fenced."""
         return self._registration.epoch is not None and self._controller.state.registry.alive(
             self._controller.broker
         )
@@ -91,15 +91,15 @@ class HeartbeatSender:
 
     @property
     def has_left(self) -> bool:
-        """Whether the controller has fenced this stopping broker and reassigned its leaderships."""
+        """Whether the controller has fenced this stopping server and reassigned its leaderships."""
         return self._is_leaving and not self._controller.state.registry.alive(self._controller.broker)
 
     async def wait_active(self) -> None:
-        """Wait until this broker is active."""
+        """Wait until this server is active."""
         await self._controller.wait_until(lambda: self.active)
 
     async def leave(self) -> None:
-        """Ask the controller to move what this stopping broker still leads, and wait until it is fenced."""
+        """Ask the controller to move what this stopping server still leads, and wait until it is fenced."""
         self._health.transition(HealthEvent.LEAVE)
         self._sessions.heartbeat_due.set()
         await self._controller.wait_until(lambda: self.has_left)
@@ -156,7 +156,7 @@ class HeartbeatSender:
                 self._sessions.heartbeat_due.set()
 
     async def _renew_lease(self, epoch: int, sent_at: float, index: int) -> None:
-        """Renew the lease for a confirmed heartbeat, once this broker has applied the entry at `index`."""
+        """Renew the lease for a confirmed heartbeat, once this server has applied the entry at `index`."""
         with trio.move_on_at(sent_at + self._timeouts.lease), suppress(NotRaftLeaderError):
             await self._consensus.wait_applied(index)
             self._lease.renew(epoch, sent_at)

@@ -43,7 +43,7 @@ logger = logging.getLogger("liftbridge.nats")
 
 @dataclass
 class _NatsRouteStatus:
-    """The state of the route from another broker's NATS server to this broker's."""
+    """The state of the route from another server's NATS server to this server's."""
 
     arrived: int  # when a message last arrived, ns since the epoch
     server: str = ""  # the name of the NATS server at which it was published
@@ -52,7 +52,7 @@ class _NatsRouteStatus:
 
 
 class NatsRouteMonitor:
-    """Probes whether NATS delivers each broker's messages to this server. Call `run`.
+    """Probes whether NATS delivers each server's messages to this server. Call `run`.
 
     Arguments:
         publishes, receives: the NATS connections for publishing and for the partitions' subscriptions.
@@ -90,13 +90,13 @@ class NatsRouteMonitor:
 
     @property
     def broken(self) -> dict[str, str]:
-        """The reason for each broken NATS route, keyed by the id of the broker at its far end."""
+        """The reason for each broken NATS route, keyed by the id of the server at its far end."""
         return {broker: path.reason for broker, path in self._paths.items() if path.reason}
 
     def is_routed_to(self, broker: str, nats_cluster: str) -> bool:
-        """Return False if a leaf node or a gateway is known to lie between a broker and this one.
+        """Return False if a leaf node or a gateway is known to lie between a server and this one.
 
-        `nats_cluster` is that broker's `NatsConnection.cluster_name`, or "" if that is not known.
+        `nats_cluster` is that server's `NatsConnection.cluster_name`, or "" if that is not known.
         """
         own = self._receives.cluster_name
         if nats_cluster:
@@ -106,7 +106,7 @@ class NatsRouteMonitor:
         return has_routes or path is None or path.server in ("", own)
 
     async def answer(self, payload: bytes) -> str:
-        """Publish a probe for another broker. Returns the NATS server's name, or "" if nothing was sent."""
+        """Publish a probe for another server. Returns the NATS server's name, or "" if nothing was sent."""
         subject = payload.decode("ascii", "replace")
         sent = (
             subject.startswith(self._inboxes)
@@ -160,7 +160,7 @@ class NatsRouteMonitor:
                     nursery.start_soon(self._check, broker)
 
     async def _check(self, broker: str) -> None:
-        """Ask a broker to publish a probe, and wait for it to arrive."""
+        """Ask a server to publish a probe, and wait for it to arrive."""
         receives = self._receives
         if not receives.connected or receives.silent or f"{self._inbox}.*" in receives.subscriptions.missing:
             return

@@ -1,20 +1,20 @@
-"""The controller's side of the brokers' sessions: it answers heartbeats, and acts on their absence.
+"""The controller's side of the servers' sessions: it answers heartbeats, and acts on their absence.
 
 A pure state machine (`core/metadata/controller_decisions.py`) decides on the consequences, such as fencing a
-silent broker. It is created whenever this broker becomes the controller, and its operations are proposed
+silent server. It is created whenever this server becomes the controller, and its operations are proposed
 here. `heartbeats.py` is the other side.
 
-An operator can force an election for partitions that no broker can lead without data loss. Any broker
+An operator can force an election for partitions that no server can lead without data loss. Any server
 forwards the request to the controller (`force_elections`). Every election that may lose messages is counted
 and logged.
 
 To choose among incomplete replicas, the controller needs their log end offsets. It requests them in a
-heartbeat response, and the broker immediately sends another heartbeat that contains them.
+heartbeat response, and the server immediately sends another heartbeat that contains them.
 
 Invariants:
 - The controller confirms a session only if a majority confirms the controller after the heartbeat has
   arrived.
-- A new controller gives every broker a full session. No broker is fenced for silence before that.
+- A new controller gives every server a full session. No server is fenced for silence before that.
 - Only the controller proposes operations of the state machine. After a change of controller, they are
   computed again from the current metadata.
 
@@ -57,10 +57,10 @@ logger = logging.getLogger("liftbridge.cluster")
 
 
 class BrokerSessionManager:
-    """The sessions of all brokers, while this one is the controller. Call `run`.
+    """The sessions of all servers, while this one is the controller. Call `run`.
 
     Attributes:
-        heartbeat_due: set when the controller needs a heartbeat of this broker at once.
+        heartbeat_due: set when the controller needs a heartbeat of this server at once.
         unclean_elections: how many partitions got a leader that may lack committed messages, since the start.
     """
 
@@ -84,7 +84,7 @@ class BrokerSessionManager:
         controller.subscribe(self._on_operation, self._wake)
 
     async def run(self) -> None:
-        """Manage all sessions whenever this broker is the controller, until cancelled."""
+        """Manage all sessions whenever this server is the controller, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 await self._controller.wait_until(lambda: self._consensus.leads)
@@ -111,7 +111,7 @@ class BrokerSessionManager:
 
     @controller_answer
     async def answer_force(self, message: internal_pb2.ForceLeaders) -> int:
-        """Handle a forced election that a broker forwards."""
+        """Handle a forced election that a server forwards."""
         if self._decisions is None:
             raise NotRaftLeaderError
         await self._force_elections(self._decisions, list(map(decode_key, message.partitions)))
@@ -128,7 +128,7 @@ class BrokerSessionManager:
             decisions.forced_election_timeout,
         )
 
-    # -- the sessions of all brokers
+    # -- the sessions of all servers
 
     async def answer_heartbeat(self, message: internal_pb2.Heartbeat) -> internal_pb2.HeartbeatAnswer:
         """Answer a heartbeat."""
@@ -159,13 +159,13 @@ class BrokerSessionManager:
         )
 
     def postpone_fences(self, brokers: Iterable[str], seconds: float) -> None:
-        """Give brokers that this controller cannot reach more time, while it passes on its role."""
+        """Give servers that this controller cannot reach more time, while it passes on its role."""
         if self._decisions is not None:
             for broker in brokers:
                 self._decisions.postpone_fence(broker, trio.current_time() + seconds)
 
     async def _confirm_leadership(self) -> bool:
-        """Whether a majority confirms that this broker is still the controller.
+        """Whether a majority confirms that this server is still the controller.
 
         If this process was suspended, another controller may have been elected without its knowledge.
         Renewing a session could then extend the lease of a partition leader that has already been replaced.
@@ -220,7 +220,7 @@ class BrokerSessionManager:
         return urgent, transfers
 
     def _has_live_leader(self, change: LeaderChange) -> bool:
-        """Whether an active broker leads the partition now."""
+        """Whether an active server leads the partition now."""
         state = self._controller.state
         stream = state.stream_by_id(change.stream_id)
         return stream is not None and state.registry.alive(stream.partitions[change.partition].leader)

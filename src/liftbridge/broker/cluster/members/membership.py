@@ -1,4 +1,4 @@
-"""Changes the Raft members as `membership_rules.py` decides, while this server is the Raft leader.
+"""Changes the Raft members as `membership_rules.py` decides, while this server is the controller.
 
 Invariant: members change one at a time, and each change is committed before the next is chosen.
 
@@ -37,7 +37,7 @@ CATCH_UP_POLL_INTERVAL = 0.05
 
 
 class RaftMembershipManager:
-    """Keeps the Raft membership in line with the registered brokers while this broker is the Raft leader.
+    """Keeps the Raft membership in line with the registered servers while this server is the controller.
 
     `max_voters` is the value of `clustering.raft.max.quorum.size`.
     """
@@ -64,7 +64,7 @@ class RaftMembershipManager:
                         await consensus.wait_applied(seen + 1)
 
     async def _pass_on_if_retiring(self) -> None:
-        """Pass on the role of the controller if this broker should give up its vote."""
+        """Pass on the role of the controller if this server should give up its vote."""
         brokers = self._state.brokers.values()
         own = self._consensus.core.node_id
         is_retiring = any(each.node_id == own and not each.duties.preferred_as_voter for each in brokers)

@@ -1,7 +1,7 @@
-"""Decides which brokers are Raft members, and which of them vote.
+"""Decides which servers are Raft members, and which of them vote.
 
-A broker first registers in the metadata. Then its node is added as a learner, and is promoted to voter once
-it has caught up, up to the maximum number of voters. A node is removed when its broker has left for good, or
+A server first registers in the metadata. Then its node is added as a learner, and is promoted to voter once
+it has caught up, up to the maximum number of voters. A node is removed when its server has left for good, or
 has a new node after its disk was replaced.
 
 The number of voters is kept odd. One more voter would not let the cluster survive another failure, and with
@@ -9,11 +9,11 @@ two voters the loss of either would block all changes. Learners are therefore pr
 removal leaves an even number, one more voter is demoted.
 
 Voters are spread over zones and machines like replicas (`core/metadata/topology.py`): a learner takes the
-vote of a broker that is closer to the other voters. If one zone has so many brokers that it would hold the
+vote of a server that is closer to the other voters. If one zone has so many servers that it would hold the
 majority, there are fewer voters.
 
-A broker that an operator drains or removes should not be the controller. It transfers the leadership to
-another broker, if there is one, and its vote to a learner.
+A server that an operator drains or removes should not be the controller. It transfers the leadership to
+another server, if there is one, and its vote to a learner.
 
 Invariant: these are pure functions of the current state, so a new leader continues where the last one
 stopped. `membership.py` makes the changes.
@@ -95,7 +95,7 @@ class _Voters:
     Attributes:
         count, limit: how many voters there are, and how many there may be.
         active_count: how many are active, including the leader.
-        names: their broker ids.
+        names: their server ids.
         followers: the voters other than the leader.
         down: the followers that are down.
         retiring: the voters that should leave their vote to a learner (`Duties.preferred_as_voter`).
@@ -153,12 +153,12 @@ def _replacements_for_retiring_voters(voters: _Voters) -> list[NodeId]:
 def _down_voters_in_the_way(voters: _Voters) -> list[NodeId]:
     """Return the voters that are down, if a learner needs their place or those that stay would lack a
     majority."""
-    # A stopping broker still answers for a moment after it is fenced, so Raft would accept a demotion
-    # that depends on it. Only that broker could then restore the majority, and not the demoted one.
+    # A stopping server still answers for a moment after it is fenced, so Raft would accept a demotion
+    # that depends on it. Only that server could then restore the majority, and not the demoted one.
     if 2 * voters.active_count <= voters.count:
         return []
     retiring = voters.retiring
-    if voters.count == 3:  # a drained broker may keep running, and a single voter would tolerate no failure
+    if voters.count == 3:  # a drained server may keep running, and a single voter would tolerate no failure
         retiring = {node for node in retiring if voters.brokers[node].removing}
     needs_place = voters.candidates and voters.count == voters.limit
     loses_majority = 2 * len(retiring.union(voters.down)) > voters.count
@@ -220,6 +220,6 @@ def _voter_limit(topology: Topology, brokers: int, max_voters: int) -> float:
 
 
 def controller_candidates(brokers: Iterable[RegisteredBroker]) -> Sequence[NodeId]:
-    """Return the candidates for the next Raft leader, with brokers being drained or removed last."""
+    """Return the candidates for the next controller, with servers being drained or removed last."""
     alive = [broker for broker in brokers if broker.alive]
     return [broker.node_id for broker in sorted(alive, key=lambda broker: not broker.serves)]

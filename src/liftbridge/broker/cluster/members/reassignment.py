@@ -1,4 +1,4 @@
-"""Moves replicas between brokers: away from brokers that are being removed, towards an even distribution, and
+"""Moves replicas between servers: away from servers that are being removed, towards an even distribution, and
 to the replication factor of streams that began with too few servers, or were left with one by a recovery of
 the cluster.
 
@@ -7,11 +7,11 @@ Only a few replicas move at a time, unless they are small. The metadata alone de
 the moves in a thread after each change, because that involves all partitions.
 
 Invariants:
-- A broker never unregisters itself. It first hands over the controller role (`membership.py`), because
+- A server never unregisters itself. It first hands over the controller role (`membership.py`), because
   another voter has to remove it from Raft.
 - A voter is unregistered only if the other running voters form a majority. An operator may stop it at once,
   and without a majority the others could not even remove it from Raft.
-- A running broker is unregistered only when the files of its former replicas are gone, because they may be
+- A running server is unregistered only when the files of its former replicas are gone, because they may be
   the last intact copy (`partitions/removal.py`).
 
 Tests: tests/system/clustering/test_reassignment.py, tests/virtual/test_virtual_broker_removal.py.
@@ -62,7 +62,7 @@ def replication_factors(config: ServerConfig) -> Mapping[str, int]:
 
 
 class ReplicaReassigner:
-    """Reassigns replicas while this broker is the controller. Call `run`.
+    """Reassigns replicas while this server is the controller. Call `run`.
 
     `own` has the replication factor of each internal stream by name.
     """
@@ -123,7 +123,7 @@ class ReplicaReassigner:
         )
 
     async def _keeps_copies(self, broker: str) -> bool:
-        """Whether a running broker may have copies of former replicas."""
+        """Whether a running server may have copies of former replicas."""
         state = self._controller.state
         if not state.registry.alive(broker):
             return False
@@ -132,7 +132,7 @@ class ReplicaReassigner:
         return isinstance(answer, NoResponse) or not answer.finished
 
     def _is_needed(self, broker: str) -> bool:
-        """Whether a broker is the controller or is needed for the Raft majority."""
+        """Whether a server is the controller or is needed for the Raft majority."""
         voters = self._controller.consensus.core.members.voters
         others = [each for each in self._controller.state.brokers.values() if each.id != broker]
         running = sum(each.alive and each.node_id in voters for each in others)

@@ -13,7 +13,7 @@ Invariants:
 - The next service starts only when the minimum level is in effect in the cluster. A server that has yet to
   apply it, as after any restart, has no broker epoch until then (`registration.py`), and so no role.
 - The level is raised only when no old server can still lead a partition. A controller that waits here renews
-  no leases, and waits for a whole session unless every active broker has answered that it waits too.
+  no leases, and waits for a whole session unless every active server has answered that it waits too.
 - Until the level is raised, no log is opened, and the earlier release can start on the directory again.
 
 Tests: tests/virtual/test_virtual_minimum_level.py, tests/system/clustering/test_minimum_level.py.
@@ -232,6 +232,6 @@ def _journal_reaches_minimum(controller: MetadataController) -> bool:
 
 
 def _all_wait(controller: MetadataController, standings: Mapping[str, Standing]) -> bool:
-    """Whether each other broker that may lead partitions has been restarted with this release."""
+    """Whether each other server that may lead partitions has been restarted with this release."""
     others = (each for each in controller.state.brokers.values() if each.id != controller.broker)
     return all(standings.get(each.id) is Standing.WAITING for each in others if each.alive)

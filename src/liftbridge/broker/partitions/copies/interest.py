@@ -1,8 +1,8 @@
 """Skips the copies that nobody would receive, without reading them.
 
 A busy partition is traced (`net/nats/traces.py`). If only its own replicas listen, it is *unheard*: it sends
-nothing, and each later trace moves its position. Once a trace finds a listener, the partition sends what was
-committed since the previous one, and is traced again with backoff.
+nothing, and each later trace moves its position. Once a trace finds a subscriber, the partition sends what
+was committed since the previous one, and is traced again with backoff.
 
 Half of what NATS does for a copy is to deliver it back to its leader, which drops it. The connection that
 receives the partitions' messages has this *echo* turned off. It cannot take all copies, because NATS may

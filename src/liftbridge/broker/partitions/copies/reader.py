@@ -73,7 +73,7 @@ class CopyReader:
         unheard_interruptions: that count at the last trace if nobody listened then, and otherwise -1.
         echo_free_end: a trace has shown that no other stream needs the copies below this offset. -1 if the
             last one has not.
-        next_trace, trace_delay: the backoff of traces that find a listener.
+        next_trace, trace_delay: the backoff of traces that find a subscriber.
     """
 
     __slots__ = (

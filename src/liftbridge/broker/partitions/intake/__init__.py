@@ -13,13 +13,13 @@ While the leader lives:
    *sink* in `native/wire`, which stores, queues or refuses it, as `sink_director.py` has told it.
 3. A publisher that has asked for an ack gets it after the commit (`acks.py`).
 4. Once a no-ack message is stored, `standby_coordinator.py` makes the followers subscribe too. Such a
-   *listener* (`listener.py`) holds each message in its *standby* (`standby.py`) until its log has it. A
-   standby is *complete* if it has every no-ack message that the log lacks (`core/replication/standby.py`).
+   *standby* (`listening.py`) holds each message in its *standby buffer* (`standby.py`) until its log has it.
+   It is *complete* if it has every no-ack message that the log lacks (`core/replication/standby.py`).
 
 When the leader changes:
 
 5. The new leader subscribes and queues what arrives (`takeover.py`). It first stores the earlier messages,
-   from its standby, from that of another replica (`standby_recovery.py`), or from a previous leader that is
+   from its buffer, from that of another replica (`standby_recovery.py`), or from a previous leader that is
    alive (`held_messages.py`). `leader_intake.py` has the steps. A leader that was cut off from NATS recovers
    in the same way.
 6. A period in which nobody was provably subscribed is a *gap*. `gaps.py` finds it, and records it in the

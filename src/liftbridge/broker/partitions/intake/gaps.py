@@ -44,7 +44,7 @@ DEAD_MEMBER_NS = 360 * 10**9
 RECORDED_AHEAD_NS = 60 * 10**9
 CANNOT_WRITE = "its leader could not write"
 LOST_NATS = "its leader had lost the connection to NATS"
-NO_LISTENER = "no other replica was listening, or could be reached"
+NO_STANDBY = "no other replica was listening, or could be reached"
 _EARLIER = "its leader was absent or could not store them, before the stream was known to get such messages"
 MAX_CHANGES = 512  # in one operation
 RETRY_DELAY = 0.5
@@ -118,7 +118,7 @@ class GapTracker:
                 self.add_unreported(gap)
 
     def why_unheard(self) -> str:
-        """Return why no listener could fill the open gap."""
+        """Return why no standby could fill the open gap."""
         if self._replica.stream.group:
             cause = "NATS may not have given its share to other streams of the load-balance group"
             is_extended = self.open is not None and self.open.until_ns > self._replica.services.clock()
@@ -127,12 +127,12 @@ class GapTracker:
             )
         if self._replica.metadata.readonly:
             return "it was made readonly meanwhile"
-        return "it has only one replica" if len(self._replica.metadata.replicas) == 1 else NO_LISTENER
+        return "it has only one replica" if len(self._replica.metadata.replicas) == 1 else NO_STANDBY
 
     def end(self, *, is_reported: bool, skips: bool = False, cause: str = "") -> None:
         """Record the open gap, if any. `cause` says why no standby has filled it.
 
-        `skips` tells the listeners to forget what they hold, which could only be stored out of order. That
+        `skips` tells the standbys to forget what they hold, which could only be stored out of order. That
         includes earlier messages that NATS has delivered only to them, as over a broken route. They would
         have reported those after `MAX_SKEW`, so the gap then begins that much earlier.
         """
@@ -225,7 +225,7 @@ class GapRecorder:
     async def wait_skips_committed(self, stream: StreamRecord, partition_id: int) -> None:
         """Wait until the metadata records that the leader has skipped messages.
 
-        A listener that is elected afterwards knows that it must not store them.
+        A standby that is elected afterwards knows that it must not store them.
         """
         while self._pending.get(stream.stream_id, {}).get(partition_id, NO_GAPS).skips:
             await self._committed.wait()

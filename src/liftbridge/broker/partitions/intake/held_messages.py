@@ -1,4 +1,4 @@
-"""Holds messages for the next leader of a partition during a leadership transfer between two live brokers.
+"""Holds messages for the next leader of a partition during a leadership transfer between two live servers.
 
 NATS stores nothing: a message reaches only the subscriptions that exist when it is published. Two leaders
 cannot exchange a subscription at the same instant. Messages that both received would be stored twice, and
@@ -13,11 +13,11 @@ delivers each message to only one member. The transfer has these steps:
 
 Step 2 relies on NATS rerouting messages in flight, which leaf nodes and gateways do not. A new leader that
 has been listening (`broker/partitions/intake/standby.py`) therefore skips it and keeps its own queue group,
-as does the successor of a leader on shared subscriptions. Its standby cancels the messages that both have
+as does the successor of a leader on shared subscriptions. Its buffer cancels the messages that both have
 received.
 
 A leader that is down holds nothing, and its successor uses a new queue group. Otherwise NATS would still give
-messages to a broker that does not respond. The successor does the same if step 2 gets no response. Both then
+messages to a server that does not respond. The successor does the same if step 2 gets no response. Both then
 receive every message, so the old leader must not store its copies if it leads again. The successor also
 leaves the group after step 3 if NATS may not have received the old leader's request to unsubscribe.
 
@@ -70,7 +70,7 @@ class EndedLeadership:
     Attributes:
         name: the name of the partition, for log messages.
         sink: holds the messages of the NATS subscriptions `sids`, which are in the queue group `group`.
-        epoch, next_offset: the leader epoch in which this broker led, and the end of its log.
+        epoch, next_offset: the leader epoch in which this server led, and the end of its log.
         release: stops the messages that come from subscriptions shared with other partitions.
         send_acks: sends negative acks after the partition's earlier acks.
         refused: the sink's count of refused messages when it began to hold.
@@ -94,11 +94,11 @@ class _HeldPartitionMessages:
     """The held messages of a partition.
 
     Attributes:
-        sids: the NATS subscriptions, until this broker unsubscribes.
+        sids: the NATS subscriptions, until this server unsubscribes.
         until: the deadline at which the messages are dropped.
         interruptions: the NATS connection's count of interruptions when holding began, or None if the
             connection was not intact then.
-        messages: the messages that arrived before this broker unsubscribed.
+        messages: the messages that arrived before this server unsubscribed.
         taken: set when they were taken or dropped.
     """
 
@@ -139,7 +139,7 @@ class HeldMessageBuffer:
         self._held: dict[PartitionKey, _HeldPartitionMessages] = {}
         self._finishing = trio.Lock()
         self._wakeup = trio.Event()
-        # For each broker and kind of request, the partitions of the next request and the call that sends it.
+        # For each server and kind of request, the partitions of the next request and the call that sends it.
         self._batches: dict[tuple[str, _Request], tuple[list[PartitionKey], CoalescedCall[_Answers]]] = {}
         self.dropped = 0  # total bytes of held messages that were dropped
         requests.serve(JOIN, self._answer_join)
@@ -147,11 +147,11 @@ class HeldMessageBuffer:
 
     @property
     def is_holding(self) -> bool:
-        """Whether this broker holds messages for a successor."""
+        """Whether this server holds messages for a successor."""
         return bool(self._held)
 
     def can_pass_on(self, broker: str) -> bool:
-        """Whether a broker is alive and unimpaired, so that messages can be exchanged with it."""
+        """Whether a server is alive and unimpaired, so that messages can be exchanged with it."""
         brokers = self._controller.state.registry
         return brokers.alive(broker) and not brokers.impairment(broker)
 
@@ -191,12 +191,12 @@ class HeldMessageBuffer:
             await self.taken(self._held)
 
     async def finish(self, key: PartitionKey) -> None:
-        """Close the NATS subscriptions left from this broker's last leadership, when it is re-elected."""
+        """Close the NATS subscriptions left from this server's last leadership, when it is re-elected."""
         if key in self._held:
             await self._finish([self._held[key]])
 
     def take_own(self, key: PartitionKey, group: str, newest_epoch: int) -> bytes:
-        """Return the held messages of a partition that this broker leads again. Call `finish` first.
+        """Return the held messages of a partition that this server leads again. Call `finish` first.
 
         They are dropped if another leader has gone on without them, because it may have received them too.
         `group` is the joined queue group, and `newest_epoch` the leader epoch of the newest message in the
@@ -212,7 +212,7 @@ class HeldMessageBuffer:
         return held.messages
 
     def add(self, key: PartitionKey, messages: bytes) -> None:
-        """Pass on messages from the previous leader that arrived after this broker lost leadership too.
+        """Pass on messages from the previous leader that arrived after this server lost leadership too.
 
         They are prepended to the messages held for the next leader, or dropped if none are held any more.
         """

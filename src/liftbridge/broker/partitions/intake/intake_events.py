@@ -7,7 +7,7 @@ Tests: tests/virtual/test_virtual_standby.py, tests/virtual/test_virtual_nats_cl
 
 from __future__ import annotations
 
-from liftbridge.broker.partitions.intake import leader_intake, listener
+from liftbridge.broker.partitions.intake import leader_intake, listening
 from liftbridge.broker.partitions.intake.gaps import DEAD_MEMBER_NS, LOST_NATS
 from liftbridge.broker.partitions.intake.nats_intake import NatsIntake
 from liftbridge.broker.partitions.intake.subscribing import adjust
@@ -22,20 +22,20 @@ def update(intake: NatsIntake, *, follows: bool, is_named_leader: bool, is_usabl
     replica = intake.replica
     is_leader = replica.metadata.leader == replica.services.replicator.broker
     intake.is_first = is_leader and is_usable and (intake.is_first or replica.stream.mirror is not None)
-    listener.update(intake, is_usable=is_usable)
+    listening.update(intake, is_usable=is_usable)
     if not is_named_leader:
         intake.leave_gap()
         if intake.state is IntakeState.REFUSING:
             intake.unsubscribe()
     if follows:
-        listener.listen(intake)
+        listening.listen(intake)
 
 
 def apply_settings(intake: NatsIntake) -> None:
     """Apply changed subjects and settings of the stream, or of others that share its subjects."""
-    if listener.has_outdated_rules(intake):
+    if listening.has_outdated_rules(intake):
         intake.unsubscribe()
-        listener.listen(intake)
+        listening.listen(intake)
     elif intake.subscriptions is not None:
         adjust(intake.replica, intake.subscriptions)
         intake.report_subscription_errors()
@@ -63,7 +63,7 @@ def close(intake: NatsIntake) -> None:
     if intake.state is IntakeState.STARTING:
         intake.transition(IntakeEvent.STARTED)
     leader_intake.resume(intake)
-    if intake.gaps.open is None or not intake.has_listeners:  # otherwise a listener has more messages
+    if intake.gaps.open is None or not intake.has_standbys:  # otherwise a standby has more messages
         leader_intake.store_held_now(intake)
     intake.leave_gap()
     intake.unsubscribe()

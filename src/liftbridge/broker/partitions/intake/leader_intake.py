@@ -53,7 +53,7 @@ def started(intake: NatsIntake, inherited: bytes, *, is_whole: bool) -> None:
             intake.standby.prepare_replay()
             intake.director.cancel_held(inherited)
             intake.director.store_recovered(intake.standby.take_older(is_whole=is_whole) + inherited)
-    elif intake.has_listeners:  # only a listener knows the order across the two leaders
+    elif intake.has_standbys:  # only a standby knows the order across the two leaders
         intake.transition(IntakeEvent.STARTED, IntakeEvent.FALL_BEHIND, before_queued=inherited)
     else:
         intake.transition(IntakeEvent.STARTED, before_queued=inherited)
@@ -63,7 +63,7 @@ def started(intake: NatsIntake, inherited: bytes, *, is_whole: bool) -> None:
 
 
 def fall_behind(intake: NatsIntake) -> None:
-    """Hold new messages until those of a listener are stored, if this replica leads and has listeners.
+    """Hold new messages until those of a standby are stored, if this replica leads and has standbys.
 
     The cause lies with NATS, so gRPC calls do not wait.
     """
@@ -84,7 +84,7 @@ def _begin_recovery(intake: NatsIntake, event: IntakeEvent) -> None:
     if (
         intake.state in LEADING
         and intake.standby is not None
-        and (intake.has_listeners or intake.state in HOLDING)
+        and (intake.has_standbys or intake.state in HOLDING)
     ):
         intake.recovery_generation += 1
         intake.standby.mark_incomplete()
@@ -105,7 +105,7 @@ def recovered(intake: NatsIntake) -> None:
 
 
 def store_held_now(intake: NatsIntake) -> None:
-    """Store the held messages without asking a listener, because this leader is about to stop storing."""
+    """Store the held messages without asking a standby, because this leader is about to stop storing."""
     standby = intake.standby
     if standby is None or intake.state not in HOLDING:
         return

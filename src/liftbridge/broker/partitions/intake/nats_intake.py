@@ -1,7 +1,7 @@
-"""The intake of a replica: the one owner of its NATS subscriptions, its standby and its open gap.
+"""The intake of a replica: the one owner of its NATS subscriptions, its standby buffer and its open gap.
 
 `core/replication/nats_intake.py` has the states and their transitions. The modules that decide on a
-transition are above this one: `leader_intake.py` has the steps of a leader, `listener.py` those of a
+transition are above this one: `leader_intake.py` has the steps of a leader, `listening.py` those of a
 follower, and `intake_events.py` what can happen to either. `takeover.py` and `standby_coordinator.py`
 drive the steps that involve other servers. `IntakeRegistry` has what the intakes of a server share.
 
@@ -53,9 +53,9 @@ from liftbridge.util.wakeup import Wakeup
 # its last no-ack message, provided that `MIN_LISTENING_SECONDS` have also passed.
 MAX_MESSAGES_SINCE_NO_ACK = 1_000_000
 MIN_LISTENING_SECONDS = 10.0
-# A leader without NATS expects a complete listener to fill its gap while that has asked for a checkpoint
+# A leader without NATS expects a complete standby to fill its gap while that has asked for a checkpoint
 # within this many seconds.
-LISTENER_SILENCE = 3.0
+STANDBY_SILENCE = 3.0
 # After a change, the coordinator runs this many rounds in quick succession, which is enough for an alignment.
 QUICK_ROUNDS = 6
 _ONLY_FOLLOWER = (
@@ -127,7 +127,7 @@ class NatsIntake:
         self.director = SinkDirector(self)
         self._memory = memory
         self._watch = watch
-        self._last_no_ack = 0, 0.0  # the end of the log and the time, for `may_need_listeners`
+        self._last_no_ack = 0, 0.0  # the end of the log and the time, for `may_need_standbys`
 
     def __str__(self) -> str:
         return str(self.replica)
@@ -152,7 +152,7 @@ class NatsIntake:
         )
 
     @property
-    def may_need_listeners(self) -> bool:
+    def may_need_standbys(self) -> bool:
         """Whether the stream's last no-ack message, or else the election of this leader, is recent."""
         end, at = self._last_no_ack
         limit = MAX_MESSAGES_SINCE_NO_ACK // len(self.replica.stream.partitions)
@@ -166,8 +166,8 @@ class NatsIntake:
         return self._memory.limit > 0
 
     @property
-    def has_listeners(self) -> bool:
-        """Whether the partition's replicas listen. A listener that becomes the only replica continues."""
+    def has_standbys(self) -> bool:
+        """Whether the partition's replicas listen. A standby that becomes the only replica continues."""
         metadata = self.replica.metadata
         is_replicated = len(metadata.replicas) > 1 or self.state is IntakeState.LISTENING
         is_excluded = metadata.readonly or metadata.paused or self.replica.stream.group
@@ -187,7 +187,7 @@ class NatsIntake:
 
     @property
     def complete_standby(self) -> Standby | None:
-        """The standby, if this replica is listening and has every no-ack message that its log lacks."""
+        """The buffer, if this replica is listening and has every no-ack message that its log lacks."""
         is_listening = self.state is IntakeState.LISTENING
         return self.standby if is_listening and self.standby and self.standby.state.is_complete else None
 
@@ -285,7 +285,7 @@ class NatsIntake:
             self.begin_gap(self.stored_until(), "NATS refused a subscription of its leader")
 
     def reset_listening(self) -> None:
-        """Reset the standby when NATS refuses a subject or accepts it again. It is not aligned in between."""
+        """Reset the buffer when NATS refuses a subject or accepts it again. It is not aligned in between."""
         if self.state is IntakeState.LISTENING and self.standby is not None:
             self.standby.reset()
             self.standby.state.follow(self.replica.metadata.leader_epoch)
@@ -303,17 +303,17 @@ class NatsIntake:
         return self.standby
 
     def activate(self, *, is_recent: bool = True) -> Standby:
-        """Enable the standby for no-ack messages. `is_recent` means that one has just been stored."""
+        """Enable the standby buffer for no-ack messages. `is_recent` means that one has just been stored."""
         standby = self.ensure_standby()
         standby.is_for_no_ack = True
         if is_recent:
             self.assume_recent_no_ack(self.replica.written_offset + 1)
         if self.state in LEADING:
-            self.gaps.report_unreported(skips=self.has_listeners and self.state is IntakeState.STORING)
+            self.gaps.report_unreported(skips=self.has_standbys and self.state is IntakeState.STORING)
         return standby
 
     def assume_recent_no_ack(self, log_end: int) -> None:
-        """Restart the period of `may_need_listeners`."""
+        """Restart the period of `may_need_standbys`."""
         self._last_no_ack = log_end, trio.current_time()
 
     def announce_no_ack(self) -> None:
@@ -329,7 +329,7 @@ class NatsIntake:
         return True
 
     def deactivate(self) -> None:
-        """Drop the standby, because no-ack messages have stopped or the replica has closed."""
+        """Drop the standby buffer, because no-ack messages have stopped or the replica has closed."""
         if self.state is IntakeState.LISTENING:
             self.unsubscribe()
         self.standby = None
@@ -342,40 +342,36 @@ class NatsIntake:
             self.watch()
 
     def end_gap(self, cause: str = "") -> None:
-        """Record the open gap, and tell the listeners that this leader skips the missed messages."""
-        self.gaps.end(is_reported=self.gets_no_ack, skips=self.has_listeners, cause=cause)
+        """Record the open gap, and tell the standbys that this leader skips the missed messages."""
+        self.gaps.end(is_reported=self.gets_no_ack, skips=self.has_standbys, cause=cause)
 
     def update_gap(self, write_problem: str) -> None:
         """End the open gap if this leader stores all messages again, or record it if the log hides it."""
         if self.gaps.open is None or self.state not in LEADING:
             return
         if not self.replica.services.ingest.connection.is_intact:
-            if self.gaps.is_hidden and not self._may_listener_fill_gap:
+            if self.gaps.is_hidden and not self._may_standby_fill_gap:
                 self.gaps.record_ahead(is_reported=self.gets_no_ack)
         elif self.state in (IntakeState.STORING, IntakeState.TRANSFERRING):
             if self.subscription_error:
                 self.gaps.record_ahead(is_reported=self.gets_no_ack)
             elif self.is_subscribed and not write_problem:
-                self.end_gap("" if self.has_listeners else self.gaps.why_unheard())
+                self.end_gap("" if self.has_standbys else self.gaps.why_unheard())
 
     @property
-    def _may_listener_fill_gap(self) -> bool:
-        if self.standby is None or not self.has_listeners:
+    def _may_standby_fill_gap(self) -> bool:
+        if self.standby is None or not self.has_standbys:
             return False
-        return trio.current_time() < self.standby.listened_at + LISTENER_SILENCE
+        return trio.current_time() < self.standby.listened_at + STANDBY_SILENCE
 
     def begin_gap_if_silent(self) -> None:
         """Before a leadership ends, open a gap for the messages that a silent link has yet to deliver."""
-        if (
-            self.state in LEADING
-            and self.replica.services.ingest.connection.silent
-            and not self.has_listeners
-        ):
+        if self.state in LEADING and self.replica.services.ingest.connection.silent and not self.has_standbys:
             self.begin_gap(self.stored_until(), LOST_NATS)
 
     def leave_gap(self) -> None:
-        """End the open gap of a former leader. With listeners, the next leader detects it instead."""
-        if self.has_listeners:
+        """End the open gap of a former leader. With standbys, the next leader detects it instead."""
+        if self.has_standbys:
             self.gaps.discard()
         self.end_gap()
 
@@ -435,10 +431,10 @@ class IntakeRegistry:
     """What the intakes of a server share.
 
     Arguments:
-        max_bytes: the memory for all standbys; 0 turns listening off.
+        max_bytes: the memory for all standby buffers; 0 turns listening off.
 
     Attributes:
-        watched: the intakes with a standby or an open gap, which the `StandbyCoordinator` polls.
+        watched: the intakes with a standby buffer or an open gap, which the `StandbyCoordinator` polls.
         quick_rounds, wakeup: set by `poll_soon` to make the coordinator poll early.
     """
 

@@ -4,7 +4,7 @@ All partitions of such a stream record the same subjects, so NATS would otherwis
 for every replica. A `KeyRouterSink` gives it to the sink of its key's partition instead.
 
 A leader on shared subscriptions has no queue group that its successor could join. The successor therefore
-uses its standby to merge what both have received (`standby_recovery.py`).
+uses its standby buffer to merge what both have received (`standby_recovery.py`).
 
 Invariant: a replica gets no message that NATS had sent before it joined, as with subscriptions of its own.
 

@@ -1,6 +1,6 @@
 """Makes a replica's sink treat messages as the state of its intake demands, and replays held messages.
 
-Invariant: only this module decides whether a sink queues its messages or offers them to the standby, and the
+Invariant: only this module decides whether a sink queues its messages or offers them to the buffer, and the
 intake changes its sink only through it. The stream's settings reach the sink through `subscribing.py`, and a
 leader's role refuses messages itself while its partition is read-only or a write fails.
 
@@ -31,7 +31,7 @@ _STANDBY_MODES = {
     IntakeState.MERGING: StandbyMode.STANDBY_HOLD_ALL,
     IntakeState.RECOVERING: StandbyMode.STANDBY_HOLD_ALL,
     IntakeState.BLOCKED: StandbyMode.STANDBY_HOLD_NO_ACK,
-    # NATS may still deliver messages that were already recovered from a listener, and they must be dropped.
+    # NATS may still deliver messages that were already recovered from a standby, and they must be dropped.
     IntakeState.STORING: StandbyMode.STANDBY_LEAD,
     IntakeState.TRANSFERRING: StandbyMode.STANDBY_LEAD,
 }
@@ -48,7 +48,7 @@ class NatsIntake(Protocol):
     recovery_generation: int
 
     @property
-    def has_listeners(self) -> bool: ...
+    def has_standbys(self) -> bool: ...
 
     def announce_no_ack(self) -> None: ...
 
@@ -71,24 +71,24 @@ class SinkDirector:
         self.refused_before_queueing = 0
 
     def set_sink(self, sink: PartitionSink | None) -> None:
-        """Replace the sink. The previous one no longer uses the standby or announces no-ack messages."""
+        """Replace the sink. The previous one no longer uses the buffer or announces no-ack messages."""
         if self.sink is not None:
             self.sink.standby = None
             self.sink.records.on_no_ack = None
         self.sink = sink
         if sink is not None:  # never undone, because a detached sink still refuses messages in a transfer
-            sink.acks.set_listeners(partial(self._may_have_listeners, sink.classifier))
+            sink.acks.set_standbys(partial(self._may_have_standbys, sink.classifier))
 
-    def _may_have_listeners(self, classifier: MessageClassifier) -> bool:
+    def _may_have_standbys(self, classifier: MessageClassifier) -> bool:
         """On a shared subject, followers may begin to listen before this leader hears of it."""
         is_replicated = len(self._intake.replica.metadata.replicas) > 1
-        return self._intake.has_listeners or (is_replicated and classifier.shares_envelope_acks)
+        return self._intake.has_standbys or (is_replicated and classifier.shares_envelope_acks)
 
     def configure(self, *, bypass: bool = False, as_records: bool = False) -> None:
         """Make the sink treat messages as the state demands.
 
-        Two options serve replays. With `bypass`, messages are stored without passing through the standby.
-        With `as_records`, they are not stored, and only cancel identical messages in the standby.
+        Two options serve replays. With `bypass`, messages are stored without passing through the buffer.
+        With `as_records`, they are not stored, and only cancel identical messages in the standby buffer.
         """
         sink = self.sink
         state = self._intake.state
@@ -136,7 +136,7 @@ class SinkDirector:
     # -- recovering --------------------------------------------------------------------------------------
 
     def cancel_held(self, messages: bytes) -> None:
-        """Cancel the standby's copies of `messages`, which come from another server and will be stored."""
+        """Cancel the buffer's copies of `messages`, which come from another server and will be stored."""
         intake = self._intake
         assert intake.standby is not None, f"{intake} recovers nothing"
         if self.committer is not None:
@@ -147,13 +147,13 @@ class SinkDirector:
         self.configure()
 
     def store_recovered(self, messages: bytes) -> None:
-        """Store messages without offering them to the standby. If a write fails, the rest is dropped."""
+        """Store messages without offering them to the buffer. If a write fails, the rest is dropped."""
         self.configure(bypass=True)
         self._replay(messages, stop_at_failure=True)
         self.configure()
 
     def shrink_standby(self) -> None:
-        """Free the standby's entries for recognizing late copies of the recovered messages."""
+        """Free the standby buffer's entries for recognizing late copies of the recovered messages."""
         if self._intake.standby is not None:
             self._intake.standby.buffer.release(0)
             self.configure()

@@ -1,8 +1,8 @@
-"""The standby of a replica: the no-ack messages that it has received from NATS, matched with its log.
+"""What a replica holds as a standby: the no-ack messages from NATS, matched with its log.
 
-A follower's standby holds what the log lacks, so that it is not lost with the leader. A leader's holds new
+A follower's buffer holds what the log lacks, so that it is not lost with the leader. A leader's holds new
 messages while older ones are recovered. `core/replication/standby.py` has the rules, and `nats_intake.py`
-owns the standby and its subscriptions.
+owns the buffer and the subscriptions.
 
 Invariant: while the replica listens, the buffer learns of every record that is appended or truncated.
 
@@ -16,7 +16,7 @@ import sys
 import trio
 
 from liftbridge.broker.partitions.replica.replica_log import ReplicaLog
-from liftbridge.core.replication.standby import ListenerState
+from liftbridge.core.replication.standby import StandbyState
 from liftbridge.log import LogError, ReceivedBatches
 from liftbridge.native._wire import StandbyBuffer, StandbyMemory
 
@@ -28,26 +28,26 @@ class Standby:
     """The messages that one replica holds.
 
     Attributes:
-        is_for_no_ack: whether the stream gets no-ack messages. If not, the standby exists only to merge the
+        is_for_no_ack: whether the stream gets no-ack messages. If not, the buffer exists only to merge the
             messages of two leaders during a transfer.
         must_announce: whether this leader has stored a no-ack message since it last told the stream's
             replicas.
         alignment_generation: increases when this leader may have stored messages twice, or has skipped some.
-        listeners: on a leader, when each replica last asked for a checkpoint.
-        complete_listeners: the listeners whose standbys are complete.
-        listened_at: on a leader, when a replica was last known to have a complete standby.
+        last_asked: on a leader, when each replica last asked for a checkpoint.
+        complete_followers: on a leader, the standbys that are complete.
+        listened_at: on a leader, when a replica was last known to be a complete standby.
         held_since: on a leader, a time before the arrival of all held messages, in ns since the epoch.
     """
 
     def __init__(self, replica: ReplicaLog, memory: StandbyMemory) -> None:
         self._replica = replica
         self.buffer = StandbyBuffer(memory)
-        self.state = ListenerState(self.buffer)
+        self.state = StandbyState(self.buffer)
         self.is_for_no_ack = False
         self.must_announce = False
         self.alignment_generation = 0
-        self.listeners: dict[str, float] = {}
-        self.complete_listeners: set[str] = set()
+        self.last_asked: dict[str, float] = {}
+        self.complete_followers: set[str] = set()
         self.listened_at = trio.current_time()
         self.held_since = 0
         self._covered_until: float | None = None
@@ -58,13 +58,13 @@ class Standby:
         """Forget all messages."""
         self.buffer.clear()
         self.alignment_generation = 0
-        self.listeners.clear()
-        self.complete_listeners.clear()
+        self.last_asked.clear()
+        self.complete_followers.clear()
         self.mark_incomplete()
 
     def mark_incomplete(self) -> None:
         """Require a new alignment of the buffer, because it has missed messages."""
-        self.state = ListenerState(self.buffer)
+        self.state = StandbyState(self.buffer)
 
     def forget_duplicates(self) -> None:
         self.buffer.forget_duplicates(self._replica.log.deduplication, self._replica.high_watermark + 1)
@@ -102,7 +102,7 @@ class Standby:
 
     def begin_holding(self, since_ns: int) -> None:
         self.held_since = since_ns
-        self.listened_at = trio.current_time()  # the listeners need a moment to find a new leader
+        self.listened_at = trio.current_time()  # the standbys need a moment to find a new leader
         self._position_at_hold = self.buffer.position
         self.forget_overflow()
 
@@ -147,5 +147,5 @@ def ends_with_no_ack(replica: ReplicaLog, messages: int = EXAMINED_MESSAGES) -> 
         first = max(log.start_offset, log.next_offset - messages)
         payload, _ = log.reader.read_batches(first, 0, nowait=True)
         return bool(ReceivedBatches(payload, 0).fingerprints(0))
-    except (OSError, LogError, ValueError):  # the next such message activates the standby
+    except (OSError, LogError, ValueError):  # the next such message makes the followers listen
         return False

@@ -1,7 +1,7 @@
-"""Polls the intakes of a server that have a standby or an open gap, and sends their requests.
+"""Polls the intakes of a server that have a standby buffer or an open gap, and sends their requests.
 
 When a leader stores a no-ack message, it notifies the other servers of the stream and invites its followers
-to listen. Each listener then polls the leader for checkpoints, with one request for all partitions of that
+to listen. Each standby then polls the leader for checkpoints, with one request for all partitions of that
 leader, until the leader responds that no-ack messages have stopped. A server without such partitions does
 nothing here.
 
@@ -24,7 +24,7 @@ from functools import partial
 import trio
 
 from liftbridge.broker.cluster.service import ClusterService
-from liftbridge.broker.partitions.intake import leader_intake, listener
+from liftbridge.broker.partitions.intake import leader_intake, listening
 from liftbridge.broker.partitions.intake.held_messages import HeldMessageBuffer
 from liftbridge.broker.partitions.intake.nats_intake import IntakeRegistry, NatsIntake
 from liftbridge.broker.partitions.intake.standby import Standby
@@ -56,7 +56,7 @@ CHECKPOINT_INTERVAL = 0.5
 INVITATION_INTERVAL = 1.0
 # While a stream keeps getting no-ack messages, each of its leaders tells the other servers this often.
 ANNOUNCEMENT_INTERVAL = 2.0
-# Before a transfer, the successor must confirm that its standby is complete, unless it did so this recently.
+# Before a transfer, the successor must confirm that it is a complete standby, unless it did so this recently.
 CONFIRMATION_SECONDS = 0.2
 POLL_INTERVAL = 0.01
 
@@ -108,10 +108,10 @@ class StandbyCoordinator:
         refused: dict[str, str] = {}
         dependent: set[str] = set()
         for intake in self.intakes.watched:
-            listeners = () if intake.standby is None else intake.standby.complete_listeners
+            complete = () if intake.standby is None else intake.standby.complete_followers
             if intake.state is IntakeState.LISTENING and intake.subscription_error:
                 refused[intake.replica.stream.name] = intake.subscription_error
-            elif listeners and all(self._nats_servers.get(each) == own for each in listeners):
+            elif complete and all(self._nats_servers.get(each) == own for each in complete):
                 dependent.add(intake.replica.stream.name)
         if refused:
             reason = refused[min(refused)]
@@ -147,19 +147,19 @@ class StandbyCoordinator:
     def _may_move(self) -> bool:
         """Return whether an optional migration to another NATS server should begin now.
 
-        A migration can reorder the messages of a partition that has no listeners or is changing its leader.
+        A migration can reorder the messages of a partition that has no standbys or is changing its leader.
         """
         intakes = self.intakes.watched
         if self._held_messages.is_holding or any(
             each.state in LEADING - {IntakeState.STORING} for each in intakes
         ):
             return False
-        return any(each.has_listeners for each in intakes) or not any(each.gets_no_ack for each in intakes)
+        return any(each.has_standbys for each in intakes) or not any(each.gets_no_ack for each in intakes)
 
     def _on_migrating(self) -> None:
-        """Make leaders fetch their messages from a listener, because a migration reorders their own."""
+        """Make leaders fetch their messages from a standby, because a migration reorders their own."""
         for intake in self.intakes.watched:
-            if intake.state is IntakeState.STORING and intake.standby and intake.standby.complete_listeners:
+            if intake.state is IntakeState.STORING and intake.standby and intake.standby.complete_followers:
                 leader_intake.fall_behind(intake)
 
     async def _update_intakes(self) -> None:
@@ -175,7 +175,7 @@ class StandbyCoordinator:
                 if is_due and intake.take_announcement() and len(stream.partitions) > 1:
                     announced.add(stream.stream_id)
                 _update(intake)
-                if listener.may_listen(intake):
+                if listening.may_listen(intake):
                     subjects.update(stream.partition_subjects(intake.replica.metadata.id))
                 if intake.standby is None and intake.gaps.open is None:
                     self.intakes.watched.pop(intake, None)
@@ -202,7 +202,7 @@ class StandbyCoordinator:
             (each, each.standby, each.standby.state)
             for each in self.intakes.watched
             if each.standby is not None
-            and (each.has_listeners or each.standby.buffer.size or each.state in HOLDING)
+            and (each.has_standbys or each.standby.buffer.size or each.state in HOLDING)
         ]
         questions: defaultdict[str, list[NatsIntake]] = defaultdict(list)
         invitations: defaultdict[str, list[NatsIntake]] = defaultdict(list)
@@ -296,7 +296,7 @@ class StandbyCoordinator:
             return standby_pb2.Held()
 
         if not question.max_bytes and self._connection.links.has_migrated_within(UNORDERED_SECONDS):
-            return standby_pb2.Held(later=True)  # the leader should prefer a listener that has kept the order
+            return standby_pb2.Held(later=True)  # the leader should prefer a standby that has kept the order
 
         def has_caught_up() -> bool:
             has_log = _follows(partition, ref) and partition.replica_log.written_offset + 1 >= ref.end
@@ -326,14 +326,14 @@ class StandbyCoordinator:
         """Free the memory that a leader's last recovery has used, and return the replicas to invite."""
         standby.state.sample(flushed, trio.current_time())
         intake.director.shrink_standby()
-        if not (intake.has_listeners and intake.may_need_listeners):
+        if not (intake.has_standbys and intake.may_need_standbys):
             return []
         due = flushed - INVITATION_INTERVAL
         replicas = intake.replica.metadata.replicas
-        standby.complete_listeners = {
-            each for each in standby.complete_listeners if each in replicas and standby.listeners[each] > due
+        standby.complete_followers = {
+            each for each in standby.complete_followers if each in replicas and standby.last_asked[each] > due
         }
-        return [each for each in replicas if standby.listeners.get(each, due) <= due]
+        return [each for each in replicas if standby.last_asked.get(each, due) <= due]
 
     async def _invite(self, broker: str, intakes: Sequence[NatsIntake]) -> None:
         streams = self._unannounced.pop(broker, set())
@@ -365,14 +365,14 @@ class StandbyCoordinator:
             ):
                 continue
             ref.end = partition.log.next_offset
-            ref.unneeded = not intake.may_need_listeners
+            ref.unneeded = not intake.may_need_standbys
             if not ref.unneeded:
                 standby = intake.activate(is_recent=False)
                 ref.alignment_generation = standby.alignment_generation
-                standby.listeners[question.broker] = trio.current_time()
-                standby.complete_listeners.discard(question.broker)
+                standby.last_asked[question.broker] = trio.current_time()
+                standby.complete_followers.discard(question.broker)
                 if ref.complete:
-                    standby.complete_listeners.add(question.broker)
+                    standby.complete_followers.add(question.broker)
             answer.partitions.append(ref)
         return answer
 
@@ -381,19 +381,19 @@ class StandbyCoordinator:
 
         def is_awaited(key: PartitionKey, broker: str) -> bool:
             intake = None if (partition := self._replicas.replica(key)) is None else partition.intake
-            if intake is None or intake.standby is None or not intake.has_listeners:
+            if intake is None or intake.standby is None or not intake.has_standbys:
                 return False
             if intake.state is IntakeState.STORING:
-                return broker not in intake.standby.complete_listeners
+                return broker not in intake.standby.complete_followers
             return intake.state is IntakeState.RECOVERING
 
         # A successor may have restarted or lost its NATS connection since it last asked for a checkpoint.
         due = trio.current_time() - CONFIRMATION_SECONDS
         for key, broker in successors:
             standby = None if (partition := self._replicas.replica(key)) is None else partition.intake.standby
-            if standby is not None and standby.listeners.get(broker, due) <= due:
-                standby.listeners.pop(broker, None)
-                standby.complete_listeners.discard(broker)
+            if standby is not None and standby.last_asked.get(broker, due) <= due:
+                standby.last_asked.pop(broker, None)
+                standby.complete_followers.discard(broker)
                 self.intakes.poll_soon()
         with trio.move_on_after(self._timeout * 1.5):
             while self._connection.is_intact and any(is_awaited(*each) for each in successors):  # noqa: ASYNC110
@@ -401,20 +401,20 @@ class StandbyCoordinator:
 
 
 def _update(intake: NatsIntake) -> None:
-    """Make a follower listen, close or display a gap, and drop a standby that is no longer needed."""
+    """Make a follower listen, close or display a gap, and drop a standby buffer that is no longer needed."""
     role = intake.replica.role
     standby = intake.standby
     if isinstance(role, FollowerRole):
-        listener.listen(intake)
+        listening.listen(intake)
     elif isinstance(role, LeaderRole):
         leader_intake.set_write_problem(intake, role.write_problem)
         intake.update_gap(role.write_problem)
         if intake.state is IntakeState.RECOVERING and not intake.replica.services.ingest.connection.is_intact:
             intake.let_pass(True)
     is_storing = intake.state is IntakeState.STORING
-    if intake.gets_no_ack and (is_storing or not intake.has_listeners):  # otherwise a listener may fill it
+    if intake.gets_no_ack and (is_storing or not intake.has_standbys):  # otherwise a standby may fill it
         intake.gaps.show()
-    is_needed = intake.gets_no_ack and intake.may_need_listeners
+    is_needed = intake.gets_no_ack and intake.may_need_standbys
     if is_storing and standby is not None and not (is_needed or standby.buffer.size):
         intake.deactivate()
 

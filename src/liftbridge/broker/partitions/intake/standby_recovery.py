@@ -1,15 +1,15 @@
 """Recovers the NATS messages that a leader has missed, and stores them before the newer ones that it holds.
 
-If the leader's own standby is complete, as is usual when a listener was elected, it already has every
-message. Otherwise the leader first stores the messages of another listener. Each response of that listener
-serves as a checkpoint, until the leader's own standby is aligned with it. If no replica has the messages, the
+If the leader's own standby buffer is complete, as is usual when a standby was elected, it already has every
+message. Otherwise the leader first stores the messages of a standby. Each response of that standby
+serves as a checkpoint, until the leader's own buffer is aligned with it. If no replica has the messages, the
 leader reports a gap.
 
 Invariants:
 - Messages are stored in the order of their arrival, and before all that NATS delivers later. That includes
-  those with an ack, which no listener has.
-- The leader gives no checkpoint meanwhile, so the listeners forget nothing.
-- A listener that is slow or briefly unreachable causes no gap. If the leader stops waiting for it, that is
+  those with an ack, which no standby has.
+- The leader gives no checkpoint meanwhile, so the standbys forget nothing.
+- A standby that is slow or briefly unreachable causes no gap. If the leader stops waiting for it, that is
   recorded in the metadata before any newer message is stored, unless the controller also fails to respond
   within the same timeout.
 
@@ -41,7 +41,7 @@ ALIGNMENT_INTERVAL = USUAL_SKEW * 1.05
 RETRY_DELAY = 0.1
 # For this long after a migration between NATS servers, a standby may have messages in the wrong order.
 UNORDERED_SECONDS = 1.0
-# A leader stores nothing from NATS while it waits for a listener, so it gives up after this many timeouts.
+# A leader stores nothing from NATS while it waits for a standby, so it gives up after this many timeouts.
 MAX_TIMEOUTS = 5
 NO_MEMORY = "no replica has held them all; raise nats.standby.max.bytes"
 
@@ -65,7 +65,7 @@ class StandbyRestorer:
         self._running: set[NatsIntake] = set()
 
     async def restore(self, intake: NatsIntake) -> None:
-        """Make one attempt to store the messages in a leader's standby, and to close its gap."""
+        """Make one attempt to store the messages in a leader's standby buffer, and to close its gap."""
         role = intake.replica.role
         connection = intake.replica.services.ingest.connection
         if not isinstance(role, LeaderRole):
@@ -95,7 +95,7 @@ class StandbyRecovery:
 
     Arguments:
         drain_at: waits until a server has received the messages that are in flight to it.
-        timeout: for each answer of a listener.
+        timeout: for each answer of a standby.
     """
 
     def __init__(
@@ -127,8 +127,8 @@ class StandbyRecovery:
             is_unordered = self._connection.links.has_migrated_within(UNORDERED_SECONDS)
             if intake.gets_no_ack and (is_unordered or not was_complete):
                 await self._fetch_from_any()
-            # If the standby was complete and asked a listener only for the order of the messages, it has lost
-            # nothing when that listener fails.
+            # If this leader was complete and asked a standby only for the order of messages, it has lost
+            # nothing when that standby fails.
             is_complete = standby.state.is_complete or (was_complete and not standby.has_overflowed)
             if not is_complete:
                 if intake.gaps.open is not None and self._may_be_deposed():
@@ -167,7 +167,7 @@ class StandbyRecovery:
         if standby.has_overflowed and intake.gaps.open is None:
             intake.begin_gap(standby.held_since, "its leader had to hold them back")
         if intake.gaps.open is not None:
-            # The standby is not aligned, so an unmatched record may belong to a message that it never
+            # The standby buffer is not aligned, so an unmatched record may belong to a message that it never
             # received. Such a record would wrongly cancel an identical later message.
             self._buffer.forget_records(self._buffer.position)
             standby.alignment_generation += 1
@@ -182,7 +182,7 @@ class StandbyRecovery:
             brokers.remove(broker)
 
     async def _fetch_from(self, broker: str) -> bool:
-        """Store a listener's messages until this leader's standby is complete. Returns whether it is."""
+        """Store a standby's messages until this leader's buffer is complete. Returns whether it is."""
         self._standby.mark_incomplete()
         self._standby.alignment_generation += 1
         state = self._standby.state
@@ -214,7 +214,7 @@ class StandbyRecovery:
         return False
 
     async def _store_fetched(self, messages: bytes) -> None:
-        """Store a listener's messages in place of this leader's copies, with the awaited ones among those."""
+        """Store a standby's messages in place of this leader's copies, with the awaited ones among those."""
         if not messages:
             return
         await self._connection.flush()  # a publisher's earlier messages may still be on their way here
@@ -233,7 +233,7 @@ class StandbyRecovery:
     async def _ask_any(
         self, brokers: Sequence[str], position: int, max_bytes: int
     ) -> tuple[str, standby_pb2.Held] | None:
-        """Ask replicas in turn, and return the first complete listener with its answer, if there is one."""
+        """Ask replicas in turn, and return the first complete standby with its answer, if there is one."""
         pending = list(brokers)
         deadline = trio.current_time() + MAX_TIMEOUTS * self._timeout
         while True:
@@ -259,7 +259,7 @@ class StandbyRecovery:
             max_bytes=max_bytes,
             skips=metadata.gaps.skips,
         )
-        if not position:  # the listener's log must catch up only before the first fetch
+        if not position:  # the standby's log must catch up only before the first fetch
             question.partition.end = self._replica.log.next_offset
         held = await self._requests.ask(broker, FETCH, question, self._timeout)
         self._check()

@@ -57,7 +57,7 @@ def adjust(replica: ReplicaLog, subscriptions: NatsSubscriptions) -> None:
 
 
 def listening_rules(replica: ReplicaLog) -> tuple[object, ...]:
-    """Return the settings that decide which messages a listener holds. It starts over when they change."""
+    """Return the settings that decide which messages a standby holds. It starts over when they change."""
     stream = replica.stream
     settings = replica.settings
     metadata = replica.metadata

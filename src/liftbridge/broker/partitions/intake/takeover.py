@@ -1,7 +1,7 @@
 """Subscribes a new leader to NATS, and stores the messages that were published earlier before any new ones.
 
 `core/replication/nats_intake.py` has the plan for each case. `held_messages.py` describes
-the messages that the previous leader holds for this one, and `standby_recovery.py` how those of listeners are
+the messages that the previous leader holds for this one, and `standby_recovery.py` how those of standbys are
 stored. The messages of gRPC calls wait for the takeover too, but only for `CALLS_WAIT`, because most of its
 steps need NATS. They wait longer only for a predecessor's held messages, unless NATS goes silent.
 
@@ -43,7 +43,7 @@ from liftbridge.proto.internal_pb2 import PartitionLeft
 RESUME_NS = 2 * 10**9
 # The seconds after which gRPC calls no longer wait for a takeover. It normally takes a few round trips.
 CALLS_WAIT = 0.5
-# For this many seconds, a listener waits for a silent NATS server, which may still have messages for it.
+# For this many seconds, a standby waits for a silent NATS server, which may still have messages for it.
 SILENCE_TIMEOUT = 10.0
 
 
@@ -131,7 +131,7 @@ class Takeover:
         since = self._covered_until()
         if ends_with_no_ack(self._replica):
             intake.announce_no_ack()
-        await self._drain_listener()
+        await self._drain_standby()
         predecessor, group = await self._find_predecessor()
         if role.ended:
             return
@@ -189,14 +189,14 @@ class Takeover:
     def _listening(self) -> Listening:
         if self._intake.complete_standby is not None:
             return Listening.COMPLETE
-        if self._intake.has_listeners:
+        if self._intake.has_standbys:
             return Listening.INCOMPLETE
         return Listening.IMPOSSIBLE if self._intake.gets_no_ack else Listening.UNNEEDED
 
-    async def _drain_listener(self) -> None:
+    async def _drain_standby(self) -> None:
         """Wait until a complete standby has received the messages in flight.
 
-        If NATS does not respond, the standby may have missed messages, and is discarded.
+        If NATS does not respond, the standby buffer may have missed messages, and is discarded.
         """
         if self._intake.complete_standby is None:
             return
@@ -224,8 +224,8 @@ class Takeover:
         if offer.group != SHARED_GROUP:
             return Predecessor.JOINABLE, offer.group
         # If the previous leader's log is longer than ours, its extra messages must be stored before the ones
-        # that it holds, and only a listener can supply them.
-        if not intake.is_listening_enabled or (intake.has_listeners and offer.next_offset > self._end):
+        # that it holds, and only a standby can supply them.
+        if not intake.is_listening_enabled or (intake.has_standbys and offer.next_offset > self._end):
             return Predecessor.GONE, ""
         await self._nats_paths.drain.ask()
         return Predecessor.SEPARATE, ""

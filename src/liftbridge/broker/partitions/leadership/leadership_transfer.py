@@ -31,7 +31,7 @@ Invariants:
   has succeeded, and repeats it.
 - After an error or a timeout, the current leader stores messages again.
 - A server transfers a leadership only after it has stored the messages that the previous leader held for it.
-- A broker transfers one batch at a time. Two transfers of the same partition would interfere: the end of the
+- A server transfers one batch at a time. Two transfers of the same partition would interfere: the end of the
   first would resume appends, and the second would leave uncommitted messages behind.
 
 Tests: tests/virtual/test_virtual_leadership_transfer.py.

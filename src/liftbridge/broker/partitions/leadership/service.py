@@ -30,7 +30,7 @@ class LeadershipService(BaseServerService):
     """The service for changes of the partitions' leaders.
 
     Attributes:
-        standbys: keeps the standbys of followers aligned with their leaders.
+        standbys: keeps the buffers of standbys aligned with their leaders.
         transfer: moves leaderships to other servers.
     """
 

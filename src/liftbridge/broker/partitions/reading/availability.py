@@ -139,7 +139,7 @@ def interruption_error(partition: PartitionReplica) -> RpcFailedError:
 
 
 def led_elsewhere_error(leader: str, name: str) -> RpcFailedError:
-    """Return the status for a partition that another broker leads."""
+    """Return the status for a partition that another server leads."""
     who = f"{leader!r} leads" if leader else "nobody leads"
     return not_leader(leader, f"{who} {name}")
 

@@ -174,14 +174,14 @@ class ErasureGuard:
         followers = {
             each for partition in partitions for each in partition.replicas if each != partition.leader
         }
-        # A broker is fenced only after its lease has expired, and any later lease includes the removal.
+        # A server is fenced only after its lease has expired, and any later lease includes the removal.
         leased = set(filter(state.registry.alive, state.brokers))
         leases_end = trio.current_time() + _DRIFT_FACTOR * self._timeouts.lease
         question = about_partitions(state, stream, [])
         applied: set[str] = set()
 
         async def outwait(broker: str) -> None:
-            """Wait until a broker has applied the removal, or the proofs that it has now have expired."""
+            """Wait until a server has applied the removal, or the proofs that it has now have expired."""
             expiry = trio.current_time() + _DRIFT_FACTOR * PROOF_SECONDS
             if broker in leased:
                 expiry = max(expiry, leases_end)

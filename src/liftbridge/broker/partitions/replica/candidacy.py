@@ -34,7 +34,7 @@ def position(replica: ReplicaLog) -> LogEndPosition | None:
 
 
 def successors(replica: ReplicaLog) -> set[str]:
-    """Return the brokers that could lead instead of this one, according to the metadata."""
+    """Return the servers that could lead instead of this one, according to the metadata."""
     return {*replica.metadata.isr, *replica.metadata.elr} - {replica.services.replicator.broker}
 
 

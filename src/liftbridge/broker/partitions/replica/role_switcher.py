@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.partition_health import PartitionProblemCategory, log_problem, metadata_problem
-from liftbridge.broker.partitions.intake import intake_events, leader_intake, listener
+from liftbridge.broker.partitions.intake import intake_events, leader_intake, listening
 from liftbridge.broker.partitions.replica import candidacy
 from liftbridge.broker.partitions.replica.follower_role import FollowerRole
 from liftbridge.broker.partitions.replica.leader_role import LeaderRole
@@ -103,7 +103,7 @@ def _set_metadata(partition: PartitionReplica, stream: StreamRecord, metadata: P
     partition.replica_log.metadata = metadata
     partition.is_final = partition.has_final_log()
     if (metadata.erasures, metadata.purged) != (before.erasures, before.purged):
-        listener.prepare_removal(partition.intake)
+        listening.prepare_removal(partition.intake)
         partition.replica_log.hide_removed()
     if metadata is not before:
         partition.replica_log.services.repairer.retry(partition)

@@ -1,6 +1,6 @@
 """Decides when a follower's intake (`nats_intake.py`) listens on NATS, in case the follower is elected.
 
-Invariant: after anything that could make its buffer wrong, a listener starts over with new subscriptions. It
+Invariant: after anything that could make its buffer wrong, a standby starts over with new subscriptions. It
 therefore never holds a message that was published before the restart, even one that NATS delivers late.
 
 Tests: tests/virtual/test_virtual_standby.py.
@@ -17,7 +17,7 @@ from liftbridge.core.replication.nats_intake import IntakeEvent, IntakeState
 def may_listen(intake: NatsIntake) -> bool:
     """Return whether the replicas listen, and this one leads or could be elected."""
     own = intake.replica.services.replicator.broker
-    return intake.replica.metadata.is_candidate(own) and intake.has_listeners
+    return intake.replica.metadata.is_candidate(own) and intake.has_standbys
 
 
 def has_outdated_rules(intake: NatsIntake) -> bool:
@@ -26,7 +26,7 @@ def has_outdated_rules(intake: NatsIntake) -> bool:
 
 
 def listen(intake: NatsIntake) -> None:
-    """Subscribe as a follower, if the partition needs listeners and NATS is available."""
+    """Subscribe as a follower, if the partition needs standbys and NATS is available."""
     replica = intake.replica
     if (
         intake.state is IntakeState.IDLE
@@ -47,7 +47,7 @@ def listen(intake: NatsIntake) -> None:
 def update(intake: NatsIntake, *, is_usable: bool) -> None:
     """Stop listening if that is no longer possible, or if its rules have changed."""
     if intake.state is IntakeState.LISTENING:
-        if not intake.has_listeners:
+        if not intake.has_standbys:
             _report_discarded(intake)
         if not (is_usable and may_listen(intake)) or has_outdated_rules(intake):
             intake.unsubscribe()
