@@ -31,6 +31,9 @@ plugins:
 exclude_docs: |
   *.py
   __pycache__/
+not_in_nav: |
+  # for contributors, who come from the overview or from CONTRIBUTING.md
+  /internals/
 hooks:
   - docs/hooks.py
 validation:
@@ -101,9 +104,3 @@ nav:
       - reference/queue-protocol.md
       - reference/backup-format.md
       - reference/compatibility.md
-  - Internals:
-      - internals/data-path.md
-      - internals/storage.md
-      - internals/replication.md
-      - internals/failover.md
-      - internals/testing.md

@@ -43,6 +43,8 @@ def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
 
     The languages of an example become tabs.
     """
+    if page.file.src_uri.startswith("internals/"):  # users who search should find the manual
+        page.meta["search"] = {"exclude": True}
     location = DOCS / page.file.src_uri
     source = README if page.file.src_uri == QUICK_START else location
 
