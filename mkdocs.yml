@@ -31,8 +31,8 @@ plugins:
 exclude_docs: |
   *.py
   __pycache__/
+# The internals are for contributors, who come to them from ARCHITECTURE.md or CONTRIBUTING.md.
 not_in_nav: |
-  # for contributors, who come from the overview or from CONTRIBUTING.md
   /internals/
 hooks:
   - docs/hooks.py
