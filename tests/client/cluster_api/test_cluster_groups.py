@@ -60,9 +60,7 @@ def test_consumer_without_cursors_raises_an_error_with_the_setting(tmp_path, bac
         async with lc.connect(server.address) as client:
             await client.create_stream("s")
             async with client.consumer("g", streams=["s"]) as messages:
-                with pytest.raises(
-                    lc.CursorsDisabledError, match=r"stream\.partitions to 1"
-                ) as caught:
+                with pytest.raises(lc.CursorsDisabledError, match=r"stream\.partitions to 1") as caught:
                     await take(messages, 1)
                 assert "check the name" not in str(caught.value)
 
