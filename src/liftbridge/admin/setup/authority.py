@@ -102,9 +102,7 @@ class CertificateAuthority:
     def issue(self, name: str, addresses: Sequence[str]) -> str:
         """Return a certificate with its chain and a new key, in PEM form. Raises ValueError."""
         if (ends := self.expiry()) <= datetime.now(timezone.utc):
-            raise ValueError(
-                f"the CA expired on {ends:%Y-%m-%d}; docs/operations/security.md replaces one"
-            )
+            raise ValueError(f"the CA expired on {ends:%Y-%m-%d}; docs/operations/security.md replaces one")
         key = ec.generate_private_key(ec.SECP256R1())
         # The servers are each other's clients, and so are their NATS servers.
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
