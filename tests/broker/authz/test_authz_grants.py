@@ -70,6 +70,7 @@ BILLING = "consume orders.* --group billing"
 TEAM = "manage team.*"
 # The client's grants, a request, and the grant that it lacks.
 CASES = [
+    ([], call(cluster.DescribeGroupsRequest()), "observe '*'"),
     ([BILLING], read("orders.eu.1", "billing"), None),
     ([BILLING], read("orders.eu.dead"), None),
     ([BILLING], read("orders"), "consume orders"),

@@ -17,7 +17,7 @@ from contextlib import suppress
 
 from liftbridge.broker.authz.roles import Group, NeededRight
 from liftbridge.core.metadata.subject_index import SubjectIndex
-from liftbridge.protocol.grants import ADMIN, CONSUME, EVERYTHING, OBSERVE, WORK, Grant, checked_grant
+from liftbridge.protocol.grants import ADMIN, CONSUME, EVERYTHING, OBSERVE, ROLES, WORK, Grant, checked_grant
 from liftbridge.protocol.names import ACTIVITY_STREAM, DEAD_LETTER_SUFFIX, MAX_NAME_LENGTH, RESERVED_NAMES
 from liftbridge.protocol.subjects import covers
 
@@ -113,7 +113,9 @@ class ClientGrants:
         if not need.right:
             return Grant(client, ADMIN)
         if need.stream is None and need.group is None and need.subject is None:
-            return Grant(client, OBSERVE, EVERYTHING) if self.grants else Grant(client, "ROLE", "STREAM")
+            if set(ROLES) <= {ADMIN, *need.right}:  # any grant will do
+                return Grant(client, "ROLE", "STREAM")
+            return Grant(client, OBSERVE, EVERYTHING)
         stream = need.stream
         if stream is None and need.subject is not None:
             stream = next(iter(recorders(need.subject)), None)
