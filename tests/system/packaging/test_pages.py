@@ -17,10 +17,11 @@ from harness import Server
 from log_helpers import Record, batch, segments
 from pages import Block, Reader, blocks
 from rounds import soak
+from secured import Files, all_rules
 from starter import AVAILABLE
 
 from liftbridge.broker.config import load
-from liftbridge.client import NotFoundError, Outgoing, sync
+from liftbridge.client import NotFoundError, Outgoing, PermissionDeniedError, sync
 from liftbridge.log import Log, LogOptions
 
 ROOT = Path(__file__).parents[3]
@@ -153,10 +154,8 @@ def test_documented_commands_work(page, reader, client):
         check_quick_start(reader, *list(blocks(ROOT / page))[:2])
     if page == "docs/operations/log-files.md":
         make_damaged_log(folder / "data")
-    for name, kind in (("model.conf", "ini"), ("policy.csv", "csv"), ("liftbridge.yaml", "yaml")):
-        for block in found:
-            if block.kind == kind and not (folder / name).exists():
-                (folder / name).write_text(reader.adapted(block.text))
+    if configurations := [block for block in found if block.kind == "yaml"]:
+        (folder / "liftbridge.yaml").write_text(reader.adapted(configurations[0].text))
     for block in found:
         if block.kind == "console":
             if "stream create orders" in block.script:
@@ -184,6 +183,23 @@ def test_commands_in_the_migration_table_work(reader, client):
         reader.run(Block(0, "console", f"$ liftbridge {command}", ""))
 
 
+def test_policy_of_the_migration_page_lets_a_client_read_but_not_publish(tmp_path):
+    (policy,) = (block for block in blocks(ROOT / "docs" / "migrating.md") if block.kind == "csv")
+    files = Files(tmp_path)
+    files.write_policy(*policy.text.splitlines(), *all_rules("admin", "orders"))
+    config = files.config()
+    del config["tls.client.authz.model"]  # the page shows none
+    with Server(tmp_path / "server", config) as server:
+        with sync.connect(server.address, tls=files.context("admin")) as admin:
+            admin.create_stream("orders")
+            admin.publish("orders", b"one")
+        with sync.connect(server.address, tls=files.context("billing")) as billing:
+            with billing.subscribe("orders", start="earliest", stop="latest") as messages:
+                assert [message.value for message in messages] == [b"one"]
+            with pytest.raises(PermissionDeniedError):
+                billing.publish("orders", b"two")
+
+
 @pytest.mark.parametrize("page", PAGES)
 def test_documented_configurations_load(tmp_path, page):
     """The server accepts the YAML of the pages."""
@@ -200,5 +216,5 @@ def test_nearly_all_code_blocks_are_run():
     found = [block for page in PAGES for block in blocks(ROOT / page)]
     assert len([block for block in found if block.excuse]) <= 5
     # Those without a language are output.
-    run = {"console", "python", "py", "yaml", "ini", "csv", ""}
+    run = {"console", "python", "py", "yaml", ""}
     assert [block for block in found if block.kind not in run and not block.excuse] == []
