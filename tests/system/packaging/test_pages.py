@@ -212,8 +212,21 @@ def test_documented_configurations_load(tmp_path, page):
             load(str(file), {}, {name: text for name, text in os.environ.items() if "LIFTBRIDGE" not in name})
 
 
+def written_blocks(page):
+    """The blocks of a page, except those that docs/generate.py copies from the programs in examples/.
+
+    tests/system/clients/test_guides.py runs those programs.
+    """
+    copied = re.findall(r"(?ms)^<!-- example: \S+ -->$.*?^<!-- end of example -->$", page.read_text("utf-8"))
+    return [
+        block
+        for block in blocks(page)
+        if not any(f"{block.kind}\n{block.text}```" in each for each in copied)
+    ]
+
+
 def test_nearly_all_code_blocks_are_run():
-    found = [block for page in PAGES for block in blocks(ROOT / page)]
+    found = [block for page in PAGES for block in written_blocks(ROOT / page)]
     assert len([block for block in found if block.excuse]) <= 5
     # Those without a language are output.
     run = {"console", "python", "py", "yaml", ""}
