@@ -101,7 +101,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} partitions of {{ $labels.instance }} have the problem {{ $labels.cause }}"
-          description: "`liftbridge cluster status` has the reasons. docs/operations/monitoring.md explains each cause."
+          description: "`liftbridge cluster status` has the reasons. docs/reference/conditions.md explains each cause."
 
       - alert: LiftbridgeMirrorBehind
         expr: liftbridge_mirror_behind_seconds_max > 300

@@ -26,7 +26,7 @@ Invariants:
 - A partition remembers at least its latest `KEPT` erasures, and never more than `MAX_REMEMBERED`.
 - An erasure is forgotten only if all current replicas have confirmed it.
 - `earlier`, `whole_keys` and `inherited` only grow, by 8, 32 and 16 bytes for each entry. A further
-  erasure runs no bytecode for each of these entries (docs/reference/limits.md has its cost).
+  erasure runs no bytecode for each of these entries.
 - `end` is above every offset up to which a key is erased, so no new message is taken for an erased one.
 - A repeated operation changes nothing.
 """

@@ -106,7 +106,7 @@ public final class Worker extends Task {
 
     /**
      * Runs the jobs of each key one at a time, in the order of their offsets. The queue then stays
-     * ordered until it is deleted.
+     * ordered until an operator turns the order off.
      */
     public Builder ordered(boolean ordered) {
       open.setOrdered(ordered);
