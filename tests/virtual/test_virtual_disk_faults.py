@@ -79,9 +79,11 @@ async def test_stuck_server_that_misses_its_own_transfer_does_not_block_publishe
     async with cluster.client(*cluster.others(stuck)) as client:
         cluster.disks[stuck].hang()
         with within(10, "acks resume"):
-            await publish_until_acked(client, 11)
+            # The first message may have been on its way before the first transfer blocked the publishers.
+            for value in (11, 12):
+                await publish_until_acked(client, value)
     async with cluster.client(*cluster.others(stuck)) as client:
-        for value in numbers(12, 40):
+        for value in numbers(13, 40):
             with within(0.5, "a message is acked"):
                 await publish(client, [value])
             await trio.sleep(0.5)

@@ -175,7 +175,7 @@ async def test_blocked_handler_delays_only_its_partition_until_the_member_times_
         await next_of(call, ConsumeResponse.ASSIGNED)
         await call.send(commit=(await next_of(call, ConsumeResponse.ASSIGNED)).id)
         blocked, last = 0, -1
-        while last < COUNT - 1:
+        while last < COUNT - 1 or blocked < 2:
             response = await call.receive()
             if response.partition == 0:
                 blocked += 1
@@ -183,8 +183,10 @@ async def test_blocked_handler_delays_only_its_partition_until_the_member_times_
                 last = offsets_of(response)[-1]
                 await call.send(positions=before(1, last + 1))
         await poll_for([FROM_OLDEST, COUNT - 1], positions)
-        assert blocked == 2
-        assert await end_of(call) is StatusCode.DEADLINE_EXCEEDED
+        with pytest.raises(CallEndedError) as ended:
+            while True:
+                blocked += (await call.receive()).kind == RECORDS
+        assert (blocked, ended.value.code) == (2, StatusCode.DEADLINE_EXCEEDED)
 
 
 @scenario
