@@ -19,7 +19,9 @@ pytestmark = pytest.mark.timeout(client_builds.BUILD_SECONDS)
 
 @pytest.fixture(name="jar", scope="module")
 def _jar():
-    (only,) = (client_builds.example("java") / "target" / "dependency").iterdir()
+    # The example uses OpenTelemetry itself. Any further jar would have come with the library.
+    jars = (client_builds.example("java") / "target" / "dependency").iterdir()
+    (only,) = (each for each in jars if not each.name.startswith("opentelemetry-"))
     return only
 
 
