@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import logging
 import os
 import random
 import shutil
@@ -198,6 +199,15 @@ def _delete_module_directories(request, tmp_path_factory):
     if request.session.testsfailed == failures:
         for path in set(base.iterdir()) - earlier:
             shutil.rmtree(path, ignore_errors=True)  # pytest deletes the rest, such as its symbolic links
+
+
+@pytest.fixture(autouse=True)
+def _restore_log_level():
+    """Programs that a test runs in this process set the level, which would hide warnings from later tests."""
+    logger = logging.getLogger("liftbridge")
+    level = logger.level
+    yield
+    logger.setLevel(level)
 
 
 # Of a class, which a function outside one is for itself: Hypothesis refuses those of a function.

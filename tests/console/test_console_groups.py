@@ -49,7 +49,7 @@ def test_a_member_is_shown_with_what_it_reads(console, stubs):
     assert found["members"] == [{"id": "one", "streams": {"shared-work": [0, 1]}}]
     assert {each["member"] for each in found["positions"]} == {"one"}
     refused = console.do("reset-group", 409, group="workers", stream="shared-work", to="earliest")
-    assert "members" in refused["error"]
+    assert "with 1 member: 'one'" in refused["error"]
 
 
 def test_a_reset_shows_its_plan_and_does_it(console, billing):
