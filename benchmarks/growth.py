@@ -166,7 +166,9 @@ async def _do_nothing(_session: Session, _count: int) -> None:
 def measure(runner: Runner) -> int:
     logging.getLogger("liftbridge").setLevel(logging.CRITICAL)  # the client would log each rejected job
     workloads, failed = runner.select(WORKLOADS), []
-    idle = measure_costs(runner, Workload(_do_nothing, 0), 0)
+    # A disturbed start would make the restart after N look free, and the one after 10 N too expensive.
+    starts = (measure_costs(runner, Workload(_do_nothing, 0), 0) for _ in range(runner.options.turns))
+    idle = min(starts, key=lambda costs: costs.restart_cpu)
 
     def rows() -> Iterator[list[str]]:
         for name, workload in workloads.items():

@@ -255,7 +255,8 @@ async def _producers(session: Session, count: int) -> None:
     await each(publish, range(1, count + 1))
 
 
-@workload("erased messages", 1500)
+# The latest 1,000 erasures take less space than the others, so N has to be well above that number.
+@workload("erased messages", 5000)
 async def _erased_messages(session: Session, count: int) -> None:
     stream = await session.stream()
     for first in range(0, count, 100):  # an erasure rewrites a segment, so these keep the same size
