@@ -49,6 +49,7 @@ from liftbridge.log import (
     LogError,
 )
 from liftbridge.log.erasure import read_completed, write_completed
+from liftbridge.util.allocator import release_free_memory
 from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.containment import contained, report_failure
 
@@ -228,6 +229,9 @@ class LogEraser:
             delay = report_failure("erasure", partition, error)
         finally:
             self._busy.pop(partition).set()
+            if not self._busy:
+                # Each erasure replaces the record with a longer one, which never fits into the freed blocks.
+                release_free_memory()
         progress.hindrance = hindrance
         progress.attempted = erasures
         if hindrance:
