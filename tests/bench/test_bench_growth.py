@@ -22,7 +22,8 @@ def test_workload_fails_if_every_turn_exceeds_a_limit(
 ):
     growth = part("growth")
     few = growth.Costs(1, 1, 1, 1, 1, 1)
-    results = [growth.NOTHING, *(each for many in costs for each in (few, few._replace(**many)))]
+    idle = [growth.NOTHING._replace(restart_cpu=1), growth.NOTHING]
+    results = [*idle, *(each for many in costs for each in (few, few._replace(**many)))]
     monkeypatch.setattr(growth, "measure_costs", lambda *_: results.pop(0))
     monkeypatch.setattr(growth, "WORKLOADS", {"only": growth.Workload(None, 1, max_memory_mb=30)})
     assert run_benchmark("growth", "--turns=2") == status
