@@ -28,7 +28,7 @@ from liftbridge.util.durable_files import sync_directory
 
 CLEANED_SUFFIX = ".cleaned"
 SWAP_SUFFIX = ".swap"
-_SEGMENT_FILE = re.compile(r"([0-9]{20})\.(?:log|index|summary|keys)")
+_SEGMENT_FILE = re.compile(r"[0-9]{20}\.(?:log|index|summary|keys)")
 
 
 def cleaned_path(segment: Path) -> Path:
@@ -69,10 +69,11 @@ def _remove_range(segment: Path, end_offset: int) -> None:
     base_offset = int(segment.name.partition(".")[0])
     index_path(segment).unlink(missing_ok=True)
     remove_derived(segment)
-    for path in sorted(segment.parent.iterdir()):
-        match = _SEGMENT_FILE.fullmatch(path.name)
-        if match and base_offset < int(match[1]) < end_offset:
-            path.unlink(missing_ok=True)
+    # A log may have thousands of files, so compare their names, which sort as their offsets do.
+    first, end = f"{base_offset + 1:020d}", f"{end_offset:020d}"
+    for name in sorted(name for name in os.listdir(segment.parent) if first <= name < end):  # noqa: PTH208
+        if _SEGMENT_FILE.fullmatch(name):
+            (segment.parent / name).unlink(missing_ok=True)
 
 
 def finish_swaps(directory: Path, stream_id: uuid.UUID, partition: int) -> None:
